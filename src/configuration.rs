@@ -13,7 +13,6 @@ use pg_ha_config::value;
 use pg_ha_model::conninfo::MASK;
 use pg_ha_model::{NodeId, Release};
 use pgrx::datum::Interval;
-use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 
 use crate::backup::{awaited, commands as backups};
 use crate::group::document::survey::{self, Proposal};
@@ -30,7 +29,7 @@ use crate::topology::{commands, options};
 type Length = fn(Interval) -> Duration;
 
 fn invalid(message: impl Into<String>) -> Report {
-    Report::new(Code::ERRCODE_INVALID_PARAMETER_VALUE, message.into())
+    report!(ERRCODE_INVALID_PARAMETER_VALUE, message.into())
 }
 
 fn at(line: Option<usize>, report: Report) -> Report {
@@ -53,9 +52,7 @@ fn parameter_value(key: &Key, given: &str, present: Option<&str>) -> SqlResult<S
     }
     let sql =
         "SELECT vartype, coalesce(unit, '') FROM pg_catalog.pg_settings WHERE pg_catalog.lower(name) = $1";
-    let found = spi::read_one(sql, &[name.into()], |row| {
-        Ok((row.get::<String>(1)?, row.get::<String>(2)?))
-    })?;
+    let found = spi::read_one(sql, &[name.into()], columns!(String, String))?;
     let (kind, unit) = found.unwrap_or_default();
     Ok(present
         .filter(|present| value::are_same(&kind, &unit, present, given))

@@ -1,7 +1,6 @@
 //! `_PG_init`: the initialization steps of the library, in order.
 
 use pgrx::pg_guard;
-use pgrx::pg_sys::errcodes::PgSqlErrorCode;
 
 use crate::group::{fence, recovery_settings, rejoin, restart, settings, start_fence};
 use crate::guc;
@@ -13,7 +12,7 @@ use crate::logical::catalog::write_sets;
 use crate::logical::clock;
 use crate::logical::output::own_messages;
 use crate::node::tls;
-use crate::pg::error::{self, Report};
+use crate::pg::error::{self};
 use crate::pg::{bgworker, root_certificate, server, slot, wal};
 use crate::router::{login, session};
 
@@ -21,9 +20,9 @@ use crate::router::{login, session};
 #[pg_guard]
 extern "C-unwind" fn _PG_init() {
     if !server::is_preloading() {
-        Report::new(
-            PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-            "pg_ha must be loaded via \"shared_preload_libraries\"",
+        report!(
+            ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+            "pg_ha must be loaded via \"shared_preload_libraries\""
         )
         .detail("The library was not loaded at server start.")
         .hint(format!(

@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use pg_ha_model::conninfo::pasted;
 use pgrx::datum::Interval;
-use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 
 use crate::node::passwords;
 use crate::node::peer::connection::PeerError;
@@ -38,13 +37,10 @@ pub(super) fn optional(value: Option<impl Into<String>>) -> Option<String> {
 pub(super) fn nonempty(argument: &str, value: Option<impl Into<String>>) -> String {
     let name = text(argument, value);
     if name.trim().is_empty() {
-        Report::new(
-            Code::ERRCODE_INVALID_NAME,
-            format!("argument \"{argument}\" must not be empty"),
-        )
-        .detail("An empty name was given.")
-        .hint("Pass a name of 1 to 63 bytes.")
-        .raise();
+        report!(ERRCODE_INVALID_NAME, "argument \"{argument}\" must not be empty")
+            .detail("An empty name was given.")
+            .hint("Pass a name of 1 to 63 bytes.")
+            .raise();
     }
     name
 }
@@ -66,18 +62,18 @@ pub(super) fn names(argument: &str, value: Option<TextArray>) -> Vec<String> {
     let mut names: Vec<String> = Vec::new();
     for element in required(argument, value).0 {
         let Some(name) = element.filter(|name| !name.is_empty()) else {
-            Report::new(
-                Code::ERRCODE_NULL_VALUE_NOT_ALLOWED,
-                format!("argument \"{argument}\" must not have null or empty elements"),
+            report!(
+                ERRCODE_NULL_VALUE_NOT_ALLOWED,
+                "argument \"{argument}\" must not have null or empty elements"
             )
             .detail("One of the names in the array is null or empty.")
             .hint("Remove that element.")
             .raise()
         };
         if names.contains(&name) {
-            Report::new(
-                Code::ERRCODE_INVALID_PARAMETER_VALUE,
-                format!("argument \"{argument}\" contains \"{name}\" more than once"),
+            report!(
+                ERRCODE_INVALID_PARAMETER_VALUE,
+                "argument \"{argument}\" contains \"{name}\" more than once"
             )
             .detail("Each name can be given only once.")
             .hint("Remove the duplicate.")

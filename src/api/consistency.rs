@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering::Acquire;
 use pgrx::datum::Interval;
 use pgrx::iter::TableIterator;
 use pgrx::pg_sys::{self, Datum, FunctionCallInfo, Oid};
-use pgrx::{FromDatum, PgSqlErrorCode as Code, name, pg_extern, pg_guard};
+use pgrx::{FromDatum, name, pg_extern, pg_guard};
 
 use super::arguments::{duration, nonempty, required, text};
 use crate::group::fence::notifications;
@@ -14,7 +14,7 @@ use crate::logical::catalog::write_sets;
 use crate::logical::consistency::advisory::{self, Function, Operation, proxies, serve};
 use crate::logical::consistency::{levels, notify, position, redirect};
 use crate::pg::advisory::AdvisoryLock;
-use crate::pg::error::{Report, or_raise};
+use crate::pg::error::or_raise;
 use crate::pg::text::{Name, Text};
 use crate::router::session;
 use crate::shmem::tokens;
@@ -116,9 +116,9 @@ pub unsafe extern "C-unwind" fn ha_redirected_call(call: FunctionCallInfo) -> Da
     let (original, arguments) = (Oid::from(arguments[0].value.value() as u32), &arguments[1..]);
     // Anyone can call these directly, with any first argument.
     if redirect::replacement_of(original) != Some(own) {
-        Report::new(
-            Code::ERRCODE_INVALID_PARAMETER_VALUE,
-            "this function cannot be called directly",
+        report!(
+            ERRCODE_INVALID_PARAMETER_VALUE,
+            "this function cannot be called directly"
         )
         .raise();
     }

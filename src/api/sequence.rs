@@ -2,7 +2,6 @@
 #![allow(unsafe_code)]
 
 use pgrx::pg_extern;
-use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 use pgrx::pg_sys::{self, Oid};
 
 use super::arguments::{required, text};
@@ -10,7 +9,7 @@ use crate::logical::repset::sequences::require_user_sequence;
 use crate::logical::sequence::{self, Kind, snowflake};
 use crate::node::catalog_access;
 use crate::node::local::{reject_in_recovery, require_local_node};
-use crate::pg::error::{Report, or_raise};
+use crate::pg::error::or_raise;
 use crate::pg::sequence::require_setval_privilege;
 use crate::pg::text::Text;
 
@@ -20,9 +19,9 @@ fn sequence_set_kind(sequence: Option<Oid>, kind: Option<Text>) {
     let kind = match text("kind", kind).as_str() {
         "local" => Kind::Local,
         "interleaved" => Kind::Interleaved,
-        other => Report::new(
-            Code::ERRCODE_INVALID_PARAMETER_VALUE,
-            format!("invalid sequence kind \"{other}\""),
+        other => report!(
+            ERRCODE_INVALID_PARAMETER_VALUE,
+            "invalid sequence kind \"{other}\""
         )
         .detail("The kinds are \"local\" and \"interleaved\".")
         .hint("For ids that are ordered by time, make ha.snowflake_nextval() the column's default.")

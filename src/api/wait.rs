@@ -3,11 +3,10 @@
 
 use pgrx::datum::Interval;
 use pgrx::pg_extern;
-use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 
 use super::arguments::{duration, optional};
 use crate::logical::wait::{slot_confirm, sync_event};
-use crate::pg::error::{Report, or_raise};
+use crate::pg::error::or_raise;
 use crate::pg::text::Name;
 
 #[pg_extern(sql = false)]
@@ -27,10 +26,7 @@ fn wait_slot_confirm_lsn(slot_name: Option<Name>, target: Option<i64>, timeout: 
 #[pg_extern(sql = false)]
 fn wait_for_sync_event(origin_node: Option<Name>, lsn: Option<i64>, timeout: Option<Interval>) -> bool {
     let required = |name: &str| -> ! {
-        Report::new(
-            Code::ERRCODE_NULL_VALUE_NOT_ALLOWED,
-            format!("{name} must not be null"),
-        )
+        report!(ERRCODE_NULL_VALUE_NOT_ALLOWED, "{name} must not be null")
         .hint(
             "Pass the name of a node that this node subscribes to, and the LSN that ha.sync_event() returned \
          there.",

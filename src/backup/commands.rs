@@ -7,7 +7,6 @@ use pg_ha_backup_policy::job::{Action, Message, Outcome, OwnWal};
 use pg_ha_backup_policy::registry::coordinator::job_order;
 use pg_ha_backup_policy::registry::{MAX_JOBS, Queue, Record, State, Task};
 use pg_ha_backup_policy::schedule::Schedule;
-use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 use serde_json::json;
 
 use super::keys;
@@ -43,11 +42,11 @@ pub(crate) struct NewConfig {
 }
 
 fn invalid(message: impl Into<String>) -> Report {
-    Report::new(Code::ERRCODE_INVALID_PARAMETER_VALUE, message.into())
+    report!(ERRCODE_INVALID_PARAMETER_VALUE, message.into())
 }
 
 fn not_ready(message: impl Into<String>) -> Report {
-    Report::new(Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE, message.into())
+    report!(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE, message.into())
 }
 
 fn micros(length: Duration) -> i64 {
@@ -183,7 +182,7 @@ fn initialize(
                     ));
                 }
                 for warning in &warnings {
-                    Report::new(Code::ERRCODE_WARNING, warning.clone())
+                    report!(ERRCODE_WARNING, warning.clone())
                         .detail("The group uses this repository already, so the new configuration applies regardless.")
                         .hint("If the repository is full, a shorter retention frees space. See ha.doctor().")
                         .warn();
@@ -363,21 +362,15 @@ fn require_configured(registry: &Registry) -> SqlResult<&Config> {
 }
 
 fn queue_is_full() -> Report {
-    Report::new(
-        Code::ERRCODE_PROGRAM_LIMIT_EXCEEDED,
-        "too many backup jobs are waiting",
-    )
-    .detail(format!("The limit is {MAX_JOBS}."))
-    .hint("See their progress in ha.backups.")
+    report!(ERRCODE_PROGRAM_LIMIT_EXCEEDED, "too many backup jobs are waiting")
+        .detail(format!("The limit is {MAX_JOBS}."))
+        .hint("See their progress in ha.backups.")
 }
 
 fn unknown(id: i64) -> Report {
-    Report::new(
-        Code::ERRCODE_UNDEFINED_OBJECT,
-        format!("backup {id} does not exist"),
-    )
-    .detail("The group has no record of a backup with this id.")
-    .hint("See ha.backups.")
+    report!(ERRCODE_UNDEFINED_OBJECT, "backup {id} does not exist")
+        .detail("The group has no record of a backup with this id.")
+        .hint("See ha.backups.")
 }
 
 /// Queues a backup for each repository, and returns the id of the first.

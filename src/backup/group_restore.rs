@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use pg_ha_backup_policy::group_restore::{AWAITED_ENTRY, Holdings, OWNER_ENTRY, Position, Standing, Step};
 use pg_ha_backup_policy::registry::Mark;
-use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 use serde_json::{Value, json};
 
 use super::registry::Registry;
@@ -12,7 +11,7 @@ use crate::group::rejoin::places;
 use crate::group::slot_sync::physical::is_internal;
 use crate::node::entries;
 use crate::pg::compat::slot;
-use crate::pg::error::{Report, SqlResult};
+use crate::pg::error::SqlResult;
 use crate::pg::spi;
 use crate::shmem;
 use crate::shmem::mailbox::request::{self, LOCAL_TIMEOUT, QUORUM_TIMEOUT, Request, unreadable};
@@ -24,7 +23,7 @@ const MARK_TIMEOUT: Duration = Duration::from_secs(5);
 /// Takes a step, if there is one, and returns the [`Standing`].
 pub(crate) fn take(step: Option<Value>) -> SqlResult<Value> {
     let step = step.map(serde_json::from_value).transpose().map_err(|error| {
-        Report::new(Code::ERRCODE_INVALID_PARAMETER_VALUE, "invalid step of a restore")
+        report!(ERRCODE_INVALID_PARAMETER_VALUE, "invalid step of a restore")
             .detail(error.to_string())
             .hint("Use \"pg_ha restore --group\" of the server's release.")
     })?;

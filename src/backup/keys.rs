@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use pg_ha_backup_policy::config::{Driver, Repository, shown_key};
 use pg_ha_backup_policy::job::{Action, Outcome};
-use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -13,7 +12,7 @@ use crate::node::catalog;
 use crate::node::peer::connection::{Peer, Purpose};
 use crate::node::peer::exchange::Topic;
 use crate::node::peer::handshake::invalid;
-use crate::pg::error::{Report, SqlResult, sentence};
+use crate::pg::error::{SqlResult, sentence};
 use crate::pg::libpq::InterruptMode;
 use crate::shmem::{self, mailbox::request};
 
@@ -61,7 +60,7 @@ pub(crate) fn respond(question: &Value) -> SqlResult<Value> {
 
 /// The checks that need no file.
 pub(crate) fn validate(driver: Driver, path: &str) -> SqlResult<()> {
-    let invalid = |message: &str| Report::new(Code::ERRCODE_INVALID_PARAMETER_VALUE, message.to_owned());
+    let invalid = |message: &str| report!(ERRCODE_INVALID_PARAMETER_VALUE, message.to_owned());
     if driver != Driver::Directory {
         return Err(invalid("only the driver directory takes a key file")
             .detail(format!("The driver {} has its tool's encryption.", driver.name()))
@@ -82,9 +81,9 @@ pub(crate) fn validate(driver: Driver, path: &str) -> SqlResult<()> {
 /// a user name the file, so no member has a program that takes an encrypted WAL file for one that is not archived.
 pub(super) fn agree(repository: &Repository) -> SqlResult<String> {
     let refused = |detail: String| {
-        Report::new(
-            Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-            "cannot encrypt the backups",
+        report!(
+            ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+            "cannot encrypt the backups"
         )
         .detail(detail)
     };

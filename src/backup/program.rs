@@ -9,13 +9,12 @@ use pg_ha_backup_policy::config::{self, BINDIR_VARIABLE, Driver, PROGRAM, Reposi
 use pg_ha_backup_policy::group_restore::OWNER_ENTRY;
 use pg_ha_backup_policy::job::{Action, Member, Message, Outcome, OwnWal, Request};
 use pg_ha_model::uid;
-use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 
 use super::archive;
 use crate::node::entries;
 use crate::node::peer::connection::parse_dsn;
 use crate::node::{catalog, identity, release, state_dir};
-use crate::pg::error::{Report, SqlResult};
+use crate::pg::error::SqlResult;
 use crate::pg::subprocess::{self, ChildGuard};
 use crate::pg::{latch, server, wal};
 use crate::shmem::databases;
@@ -91,9 +90,9 @@ impl LocalNode {
                 public_key: None,
                 drops_key: false,
             }),
-            None => Err(Report::new(
-                Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-                "this member is not in the catalog of nodes",
+            None => Err(report!(
+                ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+                "this member is not in the catalog of nodes"
             )),
         }
     }
@@ -147,11 +146,8 @@ impl Run {
     pub(crate) fn start(repository: &Repository, node: &LocalNode, action: Action) -> SqlResult<Run> {
         let path = server::program(PROGRAM);
         let failed = |error: std::io::Error| {
-            Report::new(
-                Code::ERRCODE_IO_ERROR,
-                format!("could not run \"{}\": {error}", path.display()),
-            )
-            .hint("The program is part of pg_ha, and must be installed on every member.")
+            report!(ERRCODE_IO_ERROR, "could not run \"{}\": {error}", path.display())
+                .hint("The program is part of pg_ha, and must be installed on every member.")
         };
         let (mut command, mut conninfo) = (Command::new(&path), parse_dsn(&node.dsn)?);
         // pgBackRest logs in by itself, and must not get the password of another role.

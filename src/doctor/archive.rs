@@ -65,7 +65,7 @@ fn progress() -> SqlResult<Check> {
                 extract(epoch FROM pg_catalog.clock_timestamp() - last_archived_time)::bigint \
            FROM pg_catalog.pg_stat_archiver",
         &[],
-        |row| Ok((row.maybe::<String>(1)?, row.maybe::<i64>(2)?)),
+        columns!(Option<String>, Option<i64>),
     )?
     .unwrap_or_default();
     let waited = fs::metadata(archiver::ready_path(*oldest))
@@ -171,13 +171,7 @@ fn idle_slots() -> SqlResult<Vec<Check>> {
             AND (slot_type = 'physical' OR wal_status IS DISTINCT FROM 'lost' OR pg_catalog.pg_is_in_recovery()) \
           ORDER BY 1",
         &[],
-        |row| {
-            Ok((
-                row.get::<String>(1)?,
-                row.maybe::<String>(2)?,
-                row.get::<bool>(3)?,
-            ))
-        },
+        columns!(String, Option<String>, bool),
     )?;
     // The primary reports the slots of which a standby has copies.
     let mut copies: Vec<String> = Vec::new();

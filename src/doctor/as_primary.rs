@@ -74,7 +74,7 @@ fn missing_files(limit: Duration) -> SqlResult<Vec<String>> {
     let plugins = spi::read(
         "SELECT plugin::text, slot_name::text FROM pg_catalog.pg_replication_slots WHERE plugin IS NOT NULL ORDER BY 2",
         &[],
-        |row| Ok((row.get::<String>(1)?, row.get::<String>(2)?)),
+        columns!(String, String),
     )?;
     let plugins = plugins.iter().filter(|(plugin, _)| !needs::has_library(plugin));
     let mut missing =

@@ -128,9 +128,7 @@ pub(super) fn on_some_groups(local: &Node) -> SqlResult<Option<Check>> {
     if !schema_mode::is_automatic() {
         return Ok(None);
     }
-    let own = spi::read(LIST, &[LOCAL_DATABASE.into()], |row| {
-        Ok((row.get(1)?, row.get(2)?))
-    })?;
+    let own = spi::read(LIST, &[LOCAL_DATABASE.into()], columns!(_, _))?;
     let mut lists: Vec<(String, BTreeMap<String, String>)> =
         vec![(local.group_name.clone(), own.into_iter().collect())];
     for other in groups::others()? {

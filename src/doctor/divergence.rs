@@ -104,7 +104,7 @@ fn unsent_changes() -> SqlResult<Check> {
                                                 pg_catalog.date_trunc('second', min(first_at))) \
                FROM ha.unsent_changes GROUP BY relation, operation ORDER BY 2",
         &[],
-        |row| Ok((row.get(1)?, row.get(2)?)),
+        columns!(_, _),
     )?;
     // Tables that were dropped, or are no longer replicated, do not matter.
     let replicated = changes

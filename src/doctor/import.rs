@@ -33,15 +33,11 @@ pub(crate) fn all() -> SqlResult<Vec<Import>> {
                         subconninfo, coalesce(subslotname::text, '') \
                    FROM pg_subscription s JOIN pg_database d ON d.oid = subdbid \
                   WHERE subname = 'pg_ha_import' AND subowner = to_regrole('ha_import') ORDER BY 1";
-    Ok(spi::read(query, &[], |row| {
-        Ok(Import {
-            database: row.get(1)?,
-            is_running: row.get(2)?,
-            errors: row.get(3)?,
-            dsn: row.get(4)?,
-            slot: row.get(5)?,
-        })
-    })?)
+    Ok(spi::read(
+        query,
+        &[],
+        columns!(Import: database, is_running, errors, dsn, slot),
+    )?)
 }
 
 impl Import {

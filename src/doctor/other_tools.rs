@@ -93,9 +93,7 @@ fn extension_tables() -> SqlResult<Option<Check>> {
 
 fn scheduled_jobs(others: &[Node]) -> SqlResult<Option<Check>> {
     let jobs: Vec<(String, String)> = subxact::run_and_unlock(|| {
-        spi::read("SELECT job, digest FROM ha.scheduled_jobs()", &[], |row| {
-            Ok((row.get(1)?, row.get(2)?))
-        })
+        spi::read("SELECT job, digest FROM ha.scheduled_jobs()", &[], columns!(_, _))
     })?;
     if jobs.is_empty() {
         return Ok(None);

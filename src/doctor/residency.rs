@@ -56,9 +56,7 @@ fn query(named: &BTreeMap<String, String>) -> String {
 
 /// A table that only one group has is left to the check of the schema.
 pub(super) fn against(name: String, peer: &mut Peer) -> SqlResult<Check> {
-    let read = |named: &BTreeMap<String, String>| {
-        spi::read(&query(named), &[], |row| Ok((row.get(1)?, row.get(2)?)))
-    };
+    let read = |named: &BTreeMap<String, String>| spi::read(&query(named), &[], columns!(_, _));
     let mut here = BTreeMap::<String, String>::from_iter(read(&BTreeMap::new())?);
     let pair = |row: Vec<Option<String>>| Some((row.first()?.clone()?, row.get(1)?.clone()?));
     let there = BTreeMap::from_iter(peer.query(&query(&here), &[])?.into_iter().filter_map(pair));

@@ -93,18 +93,7 @@ fn read_rules() -> SqlResult<Vec<Rule>> {
                 EXISTS (SELECT FROM unnest(options) o WHERE starts_with(o, 'clientcert=')) \
            FROM pg_hba_file_rules WHERE error IS NULL",
         &[],
-        |row| {
-            Ok(Rule {
-                line: row.get(1)?,
-                kind: row.get(2)?,
-                databases: row.get(3)?,
-                users: row.get(4)?,
-                address: row.get(5)?,
-                netmask: row.get(6)?,
-                method: row.get(7)?,
-                needs_certificate: row.get(8)?,
-            })
-        },
+        columns!(Rule: line, kind, databases, users, address, netmask, method, needs_certificate),
     )?;
     Ok(rules)
 }

@@ -106,13 +106,7 @@ fn profile() -> SqlResult<Profile> {
                      THEN current_setting(name) END \
            FROM pg_settings WHERE lower(name) = ANY ($1)",
         &[names.into()],
-        |row| {
-            Ok((
-                row.get::<String>(1)?,
-                row.get::<String>(2)?,
-                row.maybe::<String>(3)?,
-            ))
-        },
+        columns!(String, String, Option<String>),
     )?;
     for (name, default, value) in settings {
         let value = value.or_else(|| files.get(&name).cloned()).unwrap_or(default);
@@ -138,7 +132,7 @@ fn add_rules(profile: &mut Profile) -> SqlResult<()> {
            FROM pg_hba_file_rules() WITH ORDINALITY r, unnest(database) d, unnest(user_name) u \
           WHERE error IS NULL AND type <> 'local' AND d <> 'replication' AND u <> session_user ORDER BY ordinality",
         &[],
-        |row| Ok((row.get::<String>(1)?, row.get::<bool>(2)?, row.get::<String>(3)?)),
+        columns!(String, bool, String),
     )?;
     for (rule, rejects, options) in rules {
         if rejects {

@@ -60,7 +60,7 @@ pub(super) fn checks(may_connect: bool) -> SqlResult<Vec<Check>> {
         }
     }
     let sql = "SELECT node_id, group_name::text FROM ha.node_catalog WHERE kind IN ('data', 'former')";
-    let mut names: Vec<(GroupId, String)> = read(sql, &[], |row| Ok((row.get(1)?, row.get(2)?)))?;
+    let mut names: Vec<(GroupId, String)> = read(sql, &[], columns!(_, _))?;
     names.retain(|(id, _)| *id == here || others.iter().any(|other| other.node_id == *id));
     let checks = tokens
         .iter()

@@ -104,15 +104,15 @@ pub(crate) fn adopt() -> SqlResult<bool> {
 }
 
 pub(crate) fn invalid(why: String) -> Report {
-    Report::new(Code::ERRCODE_INVALID_PARAMETER_VALUE, "invalid access rule")
+    report!(ERRCODE_INVALID_PARAMETER_VALUE, "invalid access rule")
         .detail(sentence(&why))
         .hint("The fields have the syntax of pg_hba.conf. Nothing was changed.")
 }
 
 fn not_ready(detail: &str, hint: &str) -> Report {
-    Report::new(
-        Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-        "cannot change the access rules",
+    report!(
+        ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+        "cannot change the access rules"
     )
     .detail(detail)
     .hint(hint)
@@ -208,14 +208,14 @@ fn change<T>(edit: impl Fn(&mut Vec<Rule>) -> SqlResult<T>) -> SqlResult<T> {
         latch::wait(Duration::from_millis(20));
     }
     let message = "could not change the access rules due to concurrent changes";
-    Err(Report::new(Code::ERRCODE_T_R_SERIALIZATION_FAILURE, message).hint("Try again."))
+    Err(report!(ERRCODE_T_R_SERIALIZATION_FAILURE, message).hint("Try again."))
 }
 
 fn warn_of(lacking: &[String]) {
     if !lacking.is_empty() {
-        Report::new(
-            Code::ERRCODE_WARNING,
-            "the group has the new access rules, but not all running members do",
+        report!(
+            ERRCODE_WARNING,
+            "the group has the new access rules, but not all running members do"
         )
         .detail(format!(
             "These do not: {}.",

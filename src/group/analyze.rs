@@ -19,11 +19,7 @@ const OUTDATED: &str = "SELECT oid, (greatest(reltuples, 0) * (1 + current_setti
 pub(crate) fn run(database: u32, promoted_at: i64) {
     bgworker::connect(database);
     bgworker::set(c"lock_timeout", c"1s");
-    let tables = bgworker::read(|| {
-        spi::read(OUTDATED, &[promoted_at.into()], |row| {
-            Ok((row.get::<Oid>(1)?, row.get::<i64>(2)?))
-        })
-    });
+    let tables = bgworker::read(|| spi::read(OUTDATED, &[promoted_at.into()], columns!(Oid, i64)));
     for (table, rows) in tables.unwrap_or_default() {
         bgworker::handle_interrupts(0);
         // Whatever locks out readers rewrites, empties or drops the table.

@@ -7,7 +7,6 @@
 use pg_ha_model::Lsn;
 use pg_ha_replication::apply::timeline_history::TimelineHistory;
 use pg_ha_replication::consumer::{self, LastStart};
-use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 use pgrx::{pg_guard, pg_sys};
 use serde_json::json;
 
@@ -54,7 +53,7 @@ impl Consumer {
     fn error_at(&self, start: Lsn) -> Option<Report> {
         let (slot, fork) = (&self.slot, self.fork.filter(|fork| start > *fork)?);
         let message = format!("cannot continue replication slot \"{slot}\" at {start}");
-        let report = Report::new(Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE, message)
+        let report = report!(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE, message)
             .detail(format!(
                 "This server's WAL forked from that of a former primary at {fork}. The consumer may have changes that the \
                  group has lost, and it would miss this server's commits up to {start}."

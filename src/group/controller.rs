@@ -73,7 +73,7 @@ use super::{fence as commit_fence, membership, restart, run_id, settings};
 use crate::guc;
 use crate::node::peer::dns::DnsResolver;
 use crate::node::{identity, state_dir};
-use crate::pg::error::{Report, SqlResult};
+use crate::pg::error::SqlResult;
 use crate::pg::{bgworker, boottime, server, wait_event_set};
 use crate::shmem::fence::{self, ClosedReason};
 use crate::shmem::{self, mailbox};
@@ -444,24 +444,21 @@ impl Controller {
             return self.without_membership();
         };
         if !membership.belongs_to(&server::system_identifier().to_string()) {
-            return Err(Report::new(
-                PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-                format!(
-                    "the state directory belongs to member \"{}\" of another group, with system identifier {}",
-                    membership.node_name, membership.system_identifier
-                ),
+            return Err(report!(
+                ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+                "the state directory belongs to member \"{}\" of another group, with system identifier {}",
+                membership.node_name,
+                membership.system_identifier
             ));
         }
         if let Some(name) = guc::node_name().filter(|name| {
             membership.several && !crate::pg::encoding::is_spelling_of(name, &membership.node_name)
         }) {
-            return Err(Report::new(
-                PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-                format!(
-                    "the state directory belongs to member \"{}\", but \"ha.node_name\" is \"{name}\"; if this server \
+            return Err(report!(
+                ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+                "the state directory belongs to member \"{}\", but \"ha.node_name\" is \"{name}\"; if this server \
                      is a copy of that member, remove the state directory and register it as a new member",
-                    membership.node_name
-                ),
+                membership.node_name
             ));
         }
         let Some(me) = membership.me() else {

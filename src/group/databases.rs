@@ -6,12 +6,11 @@
 
 use std::time::{Duration, Instant};
 
-use pgrx::PgSqlErrorCode as Code;
 use serde::{Deserialize, Serialize};
 
 use crate::node::entries;
 use crate::node::state_dir;
-use crate::pg::error::{Report, SqlResult};
+use crate::pg::error::SqlResult;
 use crate::pg::latch;
 use crate::shmem::databases::{self, Registration};
 
@@ -56,9 +55,9 @@ fn await_controller(is_done: impl Fn() -> bool) -> SqlResult<()> {
     let began = Instant::now();
     while !is_done() {
         if began.elapsed() > PUBLISH_TIMEOUT {
-            return Err(Report::new(
-                Code::ERRCODE_CANNOT_CONNECT_NOW,
-                "could not change the list of replicated databases",
+            return Err(report!(
+                ERRCODE_CANNOT_CONNECT_NOW,
+                "could not change the list of replicated databases"
             )
             .detail("The controller has not published the change.")
             .hint("Check the server log, and try again."));

@@ -35,7 +35,6 @@ use std::sync::atomic::{AtomicBool, AtomicI32, AtomicI64};
 use pg_ha_model::marker::FENCED;
 use pg_ha_model::{Backoff, Lsn, Millis};
 use pgrx::pg_sys;
-use pgrx::pg_sys::errcodes::PgSqlErrorCode;
 
 use super::sharded;
 use crate::pg::error::Report;
@@ -118,7 +117,7 @@ fn fenced_error(act: &str, reason: ClosedReason) -> Report {
     } else {
         format!("cannot {act}: node \"{name}\"{FENCED}")
     };
-    Report::new(PgSqlErrorCode::ERRCODE_READ_ONLY_SQL_TRANSACTION, message)
+    report!(ERRCODE_READ_ONLY_SQL_TRANSACTION, message)
         .detail(reason.detail())
         .hint(match (reason.cure(), primary) {
             (Some(cure), _) => cure.to_owned(),

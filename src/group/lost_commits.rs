@@ -15,7 +15,6 @@ use pg_ha_model::group::WalEnd;
 use pg_ha_model::wire::{Reader, WireError, Writer};
 use pg_ha_model::{Lsn, PgTimestamp};
 use pgrx::pg_sys;
-use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 
 use super::membership;
 use crate::node::state_dir::{self, Error};
@@ -221,24 +220,24 @@ pub(crate) fn read() -> SqlResult<impl Iterator<Item = SqlResult<LostTransaction
     let mut list = open().map_err(unreadable)?;
     match &list {
         None if are_readable() => {
-            return Err(Report::new(
-                Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-                "this member has not listed its lost commits yet",
+            return Err(report!(
+                ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+                "this member has not listed its lost commits yet"
             )
             .detail("It must run as a standby, have replayed its WAL, and have reached the new primary.")
             .hint("Try again in a moment. See ha.doctor() if this lasts."));
         }
         Some((summary, _)) if summary.commits > 0 && !are_readable() => {
-            Report::new(
-                Code::ERRCODE_WARNING,
-                "this member no longer has the rows of its lost commits",
+            report!(
+                ERRCODE_WARNING,
+                "this member no longer has the rows of its lost commits"
             )
             .detail("It has rejoined its group, where their ids belong to other transactions.")
             .hint("If another member keeps them, ha.status on the primary shows it as detached.")
             .warn();
         }
         Some((summary, _)) if !summary.is_complete => {
-            Report::new(Code::ERRCODE_WARNING, "the list of lost commits is incomplete")
+            report!(ERRCODE_WARNING, "the list of lost commits is incomplete")
                 .detail(format!(
                     "Some of the WAL after {} had been removed.",
                     summary.wal.fork

@@ -22,7 +22,7 @@ use crate::guc;
 use crate::node::entries;
 use crate::node::state_dir::{read_json, write_json};
 use crate::node::{output_plugin, state_dir};
-use crate::pg::error::{Report, SqlResult, sentence};
+use crate::pg::error::{SqlResult, sentence};
 use crate::pg::{config, encoding, latch, parameter as pg_parameter, server};
 use crate::shmem::mailbox::request;
 
@@ -110,9 +110,9 @@ fn store(name: &str, value: Option<&str>) -> SqlResult<()> {
     entries::await_controller();
     let members = request::members()?;
     if members.iter().any(|member| member.is_local && member.is_witness) {
-        return Err(Report::new(
-            Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-            "cannot set a parameter on a witness",
+        return Err(report!(
+            ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+            "cannot set a parameter on a witness"
         )
         .detail("The group's parameters apply to the members with data, and are validated on one of them.")
         .hint("Run it on the primary."));
@@ -126,7 +126,7 @@ fn store(name: &str, value: Option<&str>) -> SqlResult<()> {
     while unapplied().contains_key(&name) {
         if start.elapsed() > APPLY_TIMEOUT {
             let message = format!("parameter \"{name}\" was set for the group, but not yet on this member");
-            Report::new(Code::ERRCODE_WARNING, message)
+            report!(ERRCODE_WARNING, message)
                 .hint("See ha.doctor() and the server log.")
                 .warn();
             break;
@@ -134,9 +134,9 @@ fn store(name: &str, value: Option<&str>) -> SqlResult<()> {
         latch::wait(Duration::from_millis(10));
     }
     if overridden().contains(&name) {
-        Report::new(
-            Code::ERRCODE_WARNING,
-            format!("this member keeps its own value of parameter \"{name}\""),
+        report!(
+            ERRCODE_WARNING,
+            "this member keeps its own value of parameter \"{name}\""
         )
         .hint("Take the name out of its ha.local_parameters.")
         .warn();
@@ -175,7 +175,7 @@ fn reject_excluded(name: &str, value: &str) -> SqlResult<()> {
         ),
     };
     let message = format!("cannot set parameter \"{name}\" for the group");
-    Err(Report::new(Code::ERRCODE_CANT_CHANGE_RUNTIME_PARAM, message)
+    Err(report!(ERRCODE_CANT_CHANGE_RUNTIME_PARAM, message)
         .detail(detail)
         .hint(hint))
 }
@@ -191,10 +191,7 @@ pub(crate) fn try_changes(changes: &[(&str, Option<&str>)]) -> SqlResult<()> {
     let names = Vec::from_iter(changes.iter().map(|(name, _)| *name));
     let check = ChangeCheck::new(changes, check::needs(&names, &request::members()?)?);
     check.run().map_err(|why| {
-        Report::new(
-            Code::ERRCODE_INVALID_PARAMETER_VALUE,
-            format!("cannot {what} for the group"),
-        )
+        report!(ERRCODE_INVALID_PARAMETER_VALUE, "cannot {what} for the group")
         .detail(sentence(&why))
         .hint(
             "Nothing was changed. Choose another value, or first change what it depends on. To try a value on one \

@@ -9,13 +9,11 @@ use std::ffi::CString;
 use std::fmt;
 
 use pg_ha_model::group::RestartPlan;
-use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 use pgrx::{pg_guard, pg_sys};
 
 use super::{membership, restart, run_id};
 use crate::guc;
 use crate::node::entries;
-use crate::pg::error::Report;
 use crate::pg::{compat, config, server, wal};
 
 const NAMES: [&str; 5] = [
@@ -180,9 +178,9 @@ pub(crate) fn raise_at_start() {
     {
         server::override_setting(name, &required.to_string());
         words.push(format!("{name}={required}"));
-        Report::new(
-            Code::ERRCODE_SUCCESSFUL_COMPLETION,
-            format!("pg_ha: raising \"{name}\" from {current} to {required}"),
+        report!(
+            ERRCODE_SUCCESSFUL_COMPLETION,
+            "pg_ha: raising \"{name}\" from {current} to {required}"
         )
         .detail("Recovery requires at least the value with which the WAL was written.")
         .hint("Configure the same value on every member.")
@@ -197,9 +195,9 @@ pub(crate) fn raise_at_start() {
 unsafe extern "C-unwind" fn restart_after_failed_recovery(code: i32, _argument: pg_sys::Datum) {
     // A requested shutdown ends with 0.
     if code != 0 && guc::restart_command().is_none() && is_standby() && !shortfalls().is_empty() {
-        Report::new(
-            Code::ERRCODE_SUCCESSFUL_COMPLETION,
-            "pg_ha: restarting the server with the settings that recovery requires",
+        report!(
+            ERRCODE_SUCCESSFUL_COMPLETION,
+            "pg_ha: restarting the server with the settings that recovery requires"
         )
         .log();
         restart::exec_postmaster();

@@ -32,7 +32,6 @@ use pg_ha_failover::diverged_wal::fork;
 use pg_ha_model::auto_conf;
 use pg_ha_model::conninfo::{self, Conninfo};
 use pg_ha_model::wal::parse_history_name;
-use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 use serde_json::json;
 
 use super::{membership, restart, settings};
@@ -99,9 +98,9 @@ pub(crate) fn run_pending() -> SqlResult<()> {
                 finish(&rejoin)?;
                 supervisor.stop_voting();
                 restart::exec_postmaster();
-                return Err(Report::new(
-                    Code::ERRCODE_SYSTEM_ERROR,
-                    "pg_ha: could not restart the server after its rejoin",
+                return Err(report!(
+                    ERRCODE_SYSTEM_ERROR,
+                    "pg_ha: could not restart the server after its rejoin"
                 )
                 .detail(io::Error::last_os_error().to_string())
                 .hint("Start the server again."));
@@ -116,15 +115,14 @@ fn reject_orphaned_rewind() -> SqlResult<()> {
     if !REWIND.path().exists() {
         return Ok(());
     }
-    Err(Report::new(
-        Code::ERRCODE_DATA_CORRUPTED,
-        "cannot start after an interrupted rewind",
+    Err(
+        report!(ERRCODE_DATA_CORRUPTED, "cannot start after an interrupted rewind")
+            .detail(format!(
+                "Directory \"{}\" exists, but the state directory has no record of the rewind.",
+                REWIND.path().display()
+            ))
+            .hint("Replace the data directory with a new base backup of another member."),
     )
-    .detail(format!(
-        "Directory \"{}\" exists, but the state directory has no record of the rewind.",
-        REWIND.path().display()
-    ))
-    .hint("Replace the data directory with a new base backup of another member."))
 }
 
 /// Moves the data out of the staging directory of a rewind that is finished, or has not changed anything.
@@ -173,12 +171,10 @@ fn prepare(supervisor: &mut Supervisor, rejoin: &mut Rejoin) -> SqlResult<bool> 
         Err(error) if error.is_transient() => retry_or_give_up(supervisor, rejoin, "a rewind", &error),
         Err(error) => {
             // For example, WAL that pg_rewind needs was removed. Only a re-clone remains.
-            Report::new(
-                Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-                format!(
-                    "pg_ha: cannot rewind this server to follow \"{}\"",
-                    rejoin.source.name
-                ),
+            report!(
+                ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+                "pg_ha: cannot rewind this server to follow \"{}\"",
+                rejoin.source.name
             )
             .detail(error.to_string())
             .log();
@@ -284,12 +280,10 @@ fn give_up(rejoin: &Rejoin, what: &str, output: &str, out_of_reach: bool) -> Sql
         journal::count_failure()?;
     }
     remove_foreign_timelines()?;
-    Report::new(
-        Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-        format!(
-            "pg_ha: could not start {what} to follow \"{}\"",
-            rejoin.source.name
-        ),
+    report!(
+        ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+        "pg_ha: could not start {what} to follow \"{}\"",
+        rejoin.source.name
     )
     .detail(output)
     .log();
@@ -314,12 +308,10 @@ fn rewind(supervisor: &mut Supervisor, rejoin: &mut Rejoin) -> SqlResult<()> {
             );
         }
         Err(error) => {
-            Report::new(
-                Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-                format!(
-                    "pg_ha: could not rewind this server to follow \"{}\"",
-                    rejoin.source.name
-                ),
+            report!(
+                ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+                "pg_ha: could not rewind this server to follow \"{}\"",
+                rejoin.source.name
             )
             .detail(error.to_string())
             .log();
@@ -382,9 +374,9 @@ fn replace_half_rewound(supervisor: &mut Supervisor, rejoin: &mut Rejoin) -> Sql
         }
     }
     let is_new_failure = supervisor.show_error(&failures.join("; "));
-    let failed = Report::new(
-        Code::ERRCODE_DATA_CORRUPTED,
-        "pg_ha: could not take a new base backup after an incomplete rewind",
+    let failed = report!(
+        ERRCODE_DATA_CORRUPTED,
+        "pg_ha: could not take a new base backup after an incomplete rewind"
     )
     .detail(format!(
         "The data directory is partially rewound and cannot be used.\n{}",
@@ -574,10 +566,7 @@ fn reject_recovery_target() -> SqlResult<()> {
     if targets.is_empty() {
         return Ok(());
     }
-    Err(Report::new(
-        Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-        "pg_ha: cannot perform point-in-time recovery on a member of a group",
-    )
+    Err(report!(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE, "pg_ha: cannot perform point-in-time recovery on a member of a group")
     .detail(format!(
         "File \"recovery.signal\" exists, {} is set, and this server is configured as a member of a group.",
         targets.join(", ")
@@ -680,15 +669,12 @@ pub(crate) fn redacted(text: &str, dsn: &str) -> String {
 
 fn io_error(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Report {
     move |error| {
-        Report::new(
-            Code::ERRCODE_IO_ERROR,
-            format!("could not {action} \"{}\"", path.display()),
-        )
-        .detail(error.to_string())
-        .hint("Check the disk, and the directory's owner and permissions.")
+        report!(ERRCODE_IO_ERROR, "could not {action} \"{}\"", path.display())
+            .detail(error.to_string())
+            .hint("Check the disk, and the directory's owner and permissions.")
     }
 }
 
 fn log(message: &str) {
-    Report::new(Code::ERRCODE_SUCCESSFUL_COMPLETION, message).log();
+    report!(ERRCODE_SUCCESSFUL_COMPLETION, message).log();
 }

@@ -8,7 +8,7 @@ use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 
 use crate::node::entries;
 use crate::node::local::reject_in_recovery;
-use crate::pg::error::{Report, SqlResult, sentence};
+use crate::pg::error::{SqlResult, sentence};
 use crate::shmem;
 use crate::shmem::fence::{self, ClosedReason};
 
@@ -23,9 +23,9 @@ pub(crate) fn reason() -> Option<String> {
 /// Refuses a change of primary in a retired group.
 pub(crate) fn reject() -> SqlResult<()> {
     reason().map_or(Ok(()), |reason| {
-        Err(Report::new(
-            Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-            "cannot change the primary of a retired group",
+        Err(report!(
+            ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+            "cannot change the primary of a retired group"
         )
         .detail(sentence(&reason))
         .hint(ADVICE))
@@ -42,9 +42,9 @@ pub(crate) fn begin(reason: &str) -> SqlResult<()> {
     if shmem::wait_until(FENCE_TIMEOUT, is_fenced) {
         return Ok(());
     }
-    Err(Report::new(
-        Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-        "the group was retired during a change of primary",
+    Err(report!(
+        ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+        "the group was retired during a change of primary"
     )
     .detail("This server is not its confirmed primary.")
     .hint(ADVICE))

@@ -11,7 +11,6 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering::SeqCst;
 
 use pg_ha_failover::recovery_commands;
-use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 use serde::{Deserialize, Serialize};
 
 use super::archive::CLONE_LABEL;
@@ -243,12 +242,10 @@ pub(crate) fn reject_shared_state_directory() -> SqlResult<()> {
     if file_id(Path::new(&format!("/proc/{pid}/cwd"))) != file_id(other) {
         return Ok(());
     }
-    Err(Report::new(
-        Code::ERRCODE_OBJECT_IN_USE,
-        format!(
-            "state directory \"{}\" is in use by another server",
-            state_dir::directory().display()
-        ),
+    Err(report!(
+        ERRCODE_OBJECT_IN_USE,
+        "state directory \"{}\" is in use by another server",
+        state_dir::directory().display()
     )
     .detail(format!(
         "Member \"{}\" is running with PID {pid} in data directory \"{}\".",

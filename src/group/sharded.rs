@@ -16,13 +16,12 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use pg_ha_backup_policy::restore_point::{RESTORED_POINT_FILE, SHARDED_FILE};
 use pg_ha_durable as durable;
-use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 use serde::{Deserialize, Serialize};
 
 use super::restart;
 use crate::node::state_dir;
 use crate::node::state_dir::{read_json, write_json};
-use crate::pg::error::{Report, SqlResult};
+use crate::pg::error::SqlResult;
 use crate::pg::{config, server};
 
 /// libpq refuses this `sslmode` before it connects, and quotes it in its message.
@@ -67,9 +66,9 @@ pub(crate) fn has_citus() -> bool {
 /// Refuses something that a sharded cluster cannot have.
 pub(crate) fn reject(what: &str) -> SqlResult<()> {
     if is_member() {
-        Err(Report::new(
-            Code::ERRCODE_FEATURE_NOT_SUPPORTED,
-            format!("cannot use {what} in a sharded cluster"),
+        Err(report!(
+            ERRCODE_FEATURE_NOT_SUPPORTED,
+            "cannot use {what} in a sharded cluster"
         )
         .detail("Its groups need schema mode manual and a synchronous policy, and subscribe to no node.")
         .hint("Add a group with \"pg_ha shard add\", or a standby with \"pg_ha standby\"."))

@@ -9,7 +9,6 @@ use std::sync::atomic::Ordering::Relaxed;
 use pg_ha_model::Conninfo;
 use pg_ha_model::group::{DELAYED, Entries};
 use pg_ha_model::sql::{quote_identifier, quote_literal};
-use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
@@ -212,9 +211,9 @@ pub(crate) fn check_login(role: impl FnOnce() -> Option<String>) -> SqlResult<()
         return Ok(());
     }
     match role().zip(Logins::stored()) {
-        Some((role, logins)) if logins.superusers.iter().any(|it| it.name == role) => Err(Report::new(
-            Code::ERRCODE_CANNOT_CONNECT_NOW,
-            "the witness has not heard from its group yet",
+        Some((role, logins)) if logins.superusers.iter().any(|it| it.name == role) => Err(report!(
+            ERRCODE_CANNOT_CONNECT_NOW,
+            "the witness has not heard from its group yet"
         )
         .detail("The password of this role may have changed while the witness was down.")
         .hint("Start a member with data, or connect through the Unix socket.")),
@@ -239,9 +238,9 @@ pub(crate) fn check_delayed_login(role: &str, verifier: &str) -> SqlResult<()> {
     if Logins::stored().is_none_or(admits) {
         return Ok(());
     }
-    Err(Report::new(
-        Code::ERRCODE_INVALID_AUTHORIZATION_SPECIFICATION,
-        format!("the login of superuser \"{role}\" has changed on the primary"),
+    Err(report!(
+        ERRCODE_INVALID_AUTHORIZATION_SPECIFICATION,
+        "the login of superuser \"{role}\" has changed on the primary"
     )
     .detail("This delayed standby has not replayed the change yet.")
     .hint("Until then, connect through the Unix socket."))

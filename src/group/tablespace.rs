@@ -6,7 +6,6 @@ use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -14,7 +13,7 @@ use super::rejoin::pgdata;
 use crate::node::peer::connection::{Peer, Purpose};
 use crate::node::peer::exchange::Topic;
 use crate::node::peer::handshake::invalid;
-use crate::pg::error::{Report, SqlResult};
+use crate::pg::error::SqlResult;
 use crate::pg::libpq::InterruptMode;
 use crate::pg::{random, server};
 use crate::shmem::mailbox::request::{self, MemberInfo};
@@ -120,7 +119,7 @@ pub(crate) fn require_on_members(location: &[u8]) -> SqlResult<()> {
             Some(Answer { obstacle }) => {
                 obstacles.extend(obstacle.map(|obstacle| format!("On member \"{name}\": {obstacle}.")));
             }
-            None => Report::new(Code::ERRCODE_WARNING, unasked)
+            None => report!(ERRCODE_WARNING, unasked)
                 .detail("The member does not respond.")
                 .hint("Create the directory there. Without it, the member shuts down when it replays this statement.")
                 .warn(),
@@ -129,9 +128,9 @@ pub(crate) fn require_on_members(location: &[u8]) -> SqlResult<()> {
     if obstacles.is_empty() {
         return Ok(());
     }
-    Err(Report::new(
-        Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-        format!("directory \"{shown}\" cannot hold a tablespace on every member"),
+    Err(report!(
+        ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+        "directory \"{shown}\" cannot hold a tablespace on every member"
     )
     .detail(obstacles.join(" "))
     .hint("Give each member an empty directory of its own at this path, owned by the server's user."))

@@ -17,7 +17,6 @@ use serde_json::json;
 use super::wal_space;
 use crate::node::events::{self, Severity};
 use crate::node::state_dir;
-use crate::pg::error::Report;
 use crate::pg::slot::holders;
 use crate::pg::thread::Job;
 use crate::pg::wal::files::archiver;
@@ -72,7 +71,7 @@ pub(crate) fn is_refusing() -> bool {
 /// Raises while writes are refused.
 pub(crate) fn require_room() {
     if is_refusing() {
-        Report::new(PgSqlErrorCode::ERRCODE_DISK_FULL, "cannot write: the disk of pg_wal is nearly full")
+        report!(ERRCODE_DISK_FULL, "cannot write: the disk of pg_wal is nearly full")
             .detail("The rest is kept so that the server can run, and archive the WAL that waits.")
             .hint("Repair the archive, or free some space; DROP and TRUNCATE still work. Writes then resume by themselves.")
             .raise();

@@ -20,7 +20,6 @@ use std::time::{Duration, Instant};
 
 use pg_ha_model::PgTimestamp;
 use pg_ha_replication::conflict::clock_floor::{FloorCheck, check, lead};
-use pgrx::pg_sys::errcodes::PgSqlErrorCode;
 use pgrx::{pg_guard, pg_sys};
 
 use crate::guc::{self, ClockSkewAction};
@@ -210,10 +209,7 @@ fn wait_for_floor() -> SqlResult<()> {
 }
 
 fn clock_behind_error(floor: i64, behind: Duration, max_wait: Duration) -> Report {
-    Report::new(
-        PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-        "system clock is behind the newest commit on this server",
-    )
+    report!(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE, "system clock is behind the newest commit on this server")
     .detail(format!(
         "The newest commit timestamp is {}, {} ms ahead of the clock, and ha.max_clock_skew is {} ms. A change \
          committed now would be older than the rows that it modifies.",

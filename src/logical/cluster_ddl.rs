@@ -1,7 +1,5 @@
 //! `ha.set_schema_mode`, `ha.replicate_ddl`, and the internal functions of replicated DDL.
 
-use pgrx::PgSqlErrorCode as Code;
-
 use crate::logical::catalog::ddl_log::{self, Action, Entry};
 use crate::logical::catalog::dormancy::{State, state};
 use crate::logical::catalog::{joins, repsets, schema_mode, worker_config, write_sets};
@@ -13,7 +11,7 @@ use crate::logical::schema_diff::{self, Aspect};
 use crate::logical::{dormancy, sequence};
 use crate::node::catalog;
 use crate::node::local::{require_local_node, require_updated_primary};
-use crate::pg::error::{Report, SqlResult, quoted_list};
+use crate::pg::error::{SqlResult, quoted_list};
 use crate::pg::{bgworker, relation, server, session, xact};
 
 /// How many differences an error lists.
@@ -23,9 +21,9 @@ const LISTED_DIFFERENCES: usize = 5;
 pub(crate) fn set_schema_mode(mode: String) -> SqlResult<()> {
     let automatic = mode == "automatic";
     if !automatic && mode != "manual" {
-        return Err(Report::new(
-            Code::ERRCODE_INVALID_PARAMETER_VALUE,
-            format!("unrecognized schema mode \"{mode}\""),
+        return Err(report!(
+            ERRCODE_INVALID_PARAMETER_VALUE,
+            "unrecognized schema mode \"{mode}\""
         )
         .detail("The mode was not changed.")
         .hint("Valid modes are manual and automatic."));
@@ -44,9 +42,9 @@ pub(crate) fn set_schema_mode(mode: String) -> SqlResult<()> {
     }
     lock::acquire(None)?;
     if !automatic && write_sets::are_in_use()? {
-        return Err(Report::new(
-            Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-            "cannot switch to schema mode manual while there are strict tables",
+        return Err(report!(
+            ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+            "cannot switch to schema mode manual while there are strict tables"
         )
         .detail("Their tokens need subscriptions between all groups.")
         .hint("Make them eventual first, with ha.set_consistency() and ha.table_set_consistency()."));
@@ -79,9 +77,9 @@ fn require_mesh(own_group: String) -> SqlResult<Vec<String>> {
             providers.push(link.group.clone());
             providers.sort();
             if providers != groups {
-                return Err(Report::new(
-                    Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-                    "schema mode automatic needs subscriptions between all groups",
+                return Err(report!(
+                    ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+                    "schema mode automatic needs subscriptions between all groups"
                 )
                 .detail(format!(
                     "This node receives the changes of {}, and group \"{}\" those of {}.",
@@ -108,9 +106,9 @@ fn require_equal_schemas() -> SqlResult<()> {
     if differences.is_empty() {
         return Ok(());
     }
-    Err(Report::new(
-        Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-        "the schemas of the nodes differ",
+    Err(report!(
+        ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+        "the schemas of the nodes differ"
     )
     .detail(differences.join(" "))
     .hint("See ha.schema_diff(), and make the schemas equal."))
@@ -122,9 +120,9 @@ fn warn_of_rows(table: pgrx::pg_sys::Oid) -> SqlResult<()> {
     let has_rows = |leaf: &relation::Relation| leaf.kind == 'r' && server::holds_rows(leaf.oid);
     if leaves.iter().any(has_rows) {
         let name = relation::label(table);
-        Report::new(
-            Code::ERRCODE_WARNING,
-            format!("the existing rows of table \"{name}\" are not copied"),
+        report!(
+            ERRCODE_WARNING,
+            "the existing rows of table \"{name}\" are not copied"
         )
         .detail("The table was in no replication set. Its changes are replicated from now on.")
         .hint("If other nodes lack the rows, run ha.sub_resync_table() there.")
@@ -146,9 +144,9 @@ pub(crate) fn replicate_ddl(command: &str, sets: Vec<String>) -> SqlResult<bool>
         require_local_node()?;
         for name in &sets {
             if repsets::by_name(name)?.is_none() {
-                return Err(Report::new(
-                    Code::ERRCODE_UNDEFINED_OBJECT,
-                    format!("replication set \"{name}\" does not exist"),
+                return Err(report!(
+                    ERRCODE_UNDEFINED_OBJECT,
+                    "replication set \"{name}\" does not exist"
                 )
                 .detail("The command was not run.")
                 .hint("See ha.replication_sets."));
@@ -168,9 +166,9 @@ pub(crate) fn ddl_suspend(name: String) -> SqlResult<i64> {
         if !is_join || joins::find(&name)?.is_some_and(|join| join.has_turn) {
             Ok(())
         } else {
-            Err(Report::new(
-                Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-                format!("node \"{name}\" is not joining"),
+            Err(report!(
+                ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+                "node \"{name}\" is not joining"
             )
             .detail("Its join has not begun, or was canceled.")
             .hint("See ha.status_join."))
@@ -187,12 +185,9 @@ pub(crate) fn ddl_suspend(name: String) -> SqlResult<i64> {
     match ddl_log::suspended_by() {
         None => set_suspension("SUSPEND DDL", &name, Some(name.clone()))?,
         Some(other) if other != name => {
-            return Err(Report::new(
-                Code::ERRCODE_LOCK_NOT_AVAILABLE,
-                format!("node \"{other}\" is joining"),
-            )
-            .detail("Only one node can join at a time.")
-            .hint("See ha.status_join."));
+            return Err(report!(ERRCODE_LOCK_NOT_AVAILABLE, "node \"{other}\" is joining")
+                .detail("Only one node can join at a time.")
+                .hint("See ha.status_join."));
         }
         Some(_) => {}
     }
@@ -228,9 +223,9 @@ pub(crate) fn ddl_catch_up(group: &str) -> SqlResult<i64> {
     }
     let entries = links::with_current(|links| {
         let link = links.iter_mut().find(|link| link.group == group).ok_or_else(|| {
-            Report::new(
-                Code::ERRCODE_UNDEFINED_OBJECT,
-                format!("this node has no subscription to group \"{group}\""),
+            report!(
+                ERRCODE_UNDEFINED_OBJECT,
+                "this node has no subscription to group \"{group}\""
             )
             .detail("No DDL was applied.")
             .hint("Pass a group_name of ha.nodes.")
@@ -261,7 +256,7 @@ pub(crate) fn ddl_catch_up(group: &str) -> SqlResult<i64> {
 /// Answers another group's request.
 pub(crate) fn ddl_request(request: &str) -> SqlResult<String> {
     let invalid = |error: serde_json::Error| {
-        Report::new(Code::ERRCODE_PROTOCOL_VIOLATION, "invalid DDL request")
+        report!(ERRCODE_PROTOCOL_VIOLATION, "invalid DDL request")
             .detail(format!("It could not be parsed: {error}."))
             .hint("Install the same version of pg_ha on all nodes.")
     };

@@ -72,10 +72,7 @@ fn change_everywhere(table: Oid, check: impl Fn() -> SqlResult<Checked>) -> SqlR
 
 fn merge_rule_named(name: &str) -> SqlResult<MergeRule> {
     MergeRule::from_name(name).ok_or_else(|| {
-        Report::new(
-            Code::ERRCODE_INVALID_PARAMETER_VALUE,
-            format!("unrecognized merge rule \"{name}\""),
-        )
+        report!(ERRCODE_INVALID_PARAMETER_VALUE, "unrecognized merge rule \"{name}\"")
         .detail("A column can take the value of the latest change, sum the differences, or keep the greatest or least \
          value.")
         .hint(format!(
@@ -130,9 +127,9 @@ fn merge_change(relation: Oid, column: &str, rule: MergeRule) -> SqlResult<Check
     };
     let mut checked = Checked::new(relation, merge);
     if rule == MergeRule::Delta && matches!(found.type_oid, pg_sys::FLOAT4OID | pg_sys::FLOAT8OID) {
-        let warning = Report::new(
-            Code::ERRCODE_SUCCESSFUL_COMPLETION,
-            format!("column \"{column}\" of table {table} may differ between nodes by rounding errors"),
+        let warning = report!(
+            ERRCODE_SUCCESSFUL_COMPLETION,
+            "column \"{column}\" of table {table} may differ between nodes by rounding errors"
         )
         .detail(format!(
             "Sums of type {} depend on the order of addition, which differs between nodes.",
@@ -149,9 +146,10 @@ fn reject_partition(relation: &Relation, what: &str) -> SqlResult<()> {
         return Ok(());
     };
     let root = relation::by_oid(root)?.map_or_else(String::new, |root| root.quoted());
-    Err(Report::new(
-        Code::ERRCODE_WRONG_OBJECT_TYPE,
-        format!("{} is a partition of table {root}", relation.quoted()),
+    Err(report!(
+        ERRCODE_WRONG_OBJECT_TYPE,
+        "{} is a partition of table {root}",
+        relation.quoted()
     )
     .detail(format!("{what} apply to the whole partitioned table."))
     .hint(format!("Set it on table {root}.")))
@@ -162,9 +160,9 @@ fn require_column(relation: &Relation, column: &str) -> SqlResult<Column> {
         .ok_or_else(|| {
             let table = relation.quoted();
             let known = relation::columns(relation.oid).unwrap_or_default();
-            Report::new(
-                Code::ERRCODE_UNDEFINED_COLUMN,
-                format!("column \"{column}\" of table {table} does not exist"),
+            report!(
+                ERRCODE_UNDEFINED_COLUMN,
+                "column \"{column}\" of table {table} does not exist"
             )
             .detail(format!(
                 "The table has columns {}.",
@@ -176,9 +174,9 @@ fn require_column(relation: &Relation, column: &str) -> SqlResult<Column> {
             if found.number > 0 {
                 return Ok(found);
             }
-            Err(Report::new(
-                Code::ERRCODE_INVALID_COLUMN_REFERENCE,
-                format!("cannot set a merge rule on system column \"{column}\""),
+            Err(report!(
+                ERRCODE_INVALID_COLUMN_REFERENCE,
+                "cannot set a merge rule on system column \"{column}\""
             )
             .detail("System columns have different values on each server.")
             .hint("Specify a user column."))
@@ -210,25 +208,25 @@ const ORDERED_TYPES: [Oid; 5] = [
 fn check(relation: &Relation, column: &str, found: &Column, rule: MergeRule) -> SqlResult<()> {
     let table = relation.quoted();
     if !rules::has_key_index(relation.oid)? {
-        return Err(Report::new(
-            Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-            format!("cannot set a merge rule on table {table} because it has no key"),
+        return Err(report!(
+            ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+            "cannot set a merge rule on table {table} because it has no key"
         )
         .detail("Rows are merged by key. A deferrable key or REPLICA IDENTITY FULL is not sufficient.")
         .hint("Add a primary key to the table."));
     }
     if found.key {
-        return Err(Report::new(
-            Code::ERRCODE_INVALID_COLUMN_REFERENCE,
-            format!("cannot set a merge rule on key column \"{column}\" of table {table}"),
+        return Err(report!(
+            ERRCODE_INVALID_COLUMN_REFERENCE,
+            "cannot set a merge rule on key column \"{column}\" of table {table}"
         )
         .detail("Rows with different keys are different rows.")
         .hint("Specify a column that is not part of the key."));
     }
     if found.generated {
-        return Err(Report::new(
-            Code::ERRCODE_INVALID_COLUMN_REFERENCE,
-            format!("cannot set a merge rule on generated column \"{column}\" of table {table}"),
+        return Err(report!(
+            ERRCODE_INVALID_COLUMN_REFERENCE,
+            "cannot set a merge rule on generated column \"{column}\" of table {table}"
         )
         .detail("Each node computes it from the row's other columns.")
         .hint("Set the rule for the columns that it is computed from."));
@@ -254,13 +252,11 @@ fn check(relation: &Relation, column: &str, found: &Column, rule: MergeRule) -> 
     } else {
         "Change the type of the column, or use the rule last_update."
     };
-    Err(Report::new(
-        Code::ERRCODE_DATATYPE_MISMATCH,
-        format!(
-            "column \"{column}\" of table {table} has type {}, which merge rule \"{}\" does not support",
-            found.type_name,
-            rule.as_str()
-        ),
+    Err(report!(
+        ERRCODE_DATATYPE_MISMATCH,
+        "column \"{column}\" of table {table} has type {}, which merge rule \"{}\" does not support",
+        found.type_name,
+        rule.as_str()
     )
     .detail(wanted)
     .hint(hint))
@@ -289,13 +285,11 @@ pub(crate) fn check_merge_rules(relation: Option<Oid>) -> SqlResult<()> {
                 Err(error) => error,
             },
         };
-        return Err(Report::new(
-            Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-            format!(
-                "cannot invalidate merge rule \"{}\" of column \"{column}\" of table {}",
-                rule.as_str(),
-                relation.quoted()
-            ),
+        return Err(report!(
+            ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+            "cannot invalidate merge rule \"{}\" of column \"{column}\" of table {}",
+            rule.as_str(),
+            relation.quoted()
         )
         .detail(format!(
             "The rule would fail this check: {}. {}",
@@ -358,15 +352,15 @@ fn resolver_change(relation: Oid, conflict_type: &str, resolver: Option<&str>) -
 fn conflict_type_named(name: &str) -> SqlResult<ConflictType> {
     let known = quoted_list(RESOLVABLE.iter().map(|kind| kind.as_str()));
     match ConflictType::ALL.into_iter().find(|kind| kind.as_str() == name) {
-        None => Err(Report::new(
-            Code::ERRCODE_INVALID_PARAMETER_VALUE,
-            format!("unrecognized conflict type \"{name}\""),
+        None => Err(report!(
+            ERRCODE_INVALID_PARAMETER_VALUE,
+            "unrecognized conflict type \"{name}\""
         )
         .detail("Conflict types have the same names as in PostgreSQL 18.")
         .hint(format!("Use one of {known}."))),
-        Some(kind) if !RESOLVABLE.contains(&kind) => Err(Report::new(
-            Code::ERRCODE_FEATURE_NOT_SUPPORTED,
-            format!("cannot set a resolver for conflict type \"{name}\""),
+        Some(kind) if !RESOLVABLE.contains(&kind) => Err(report!(
+            ERRCODE_FEATURE_NOT_SUPPORTED,
+            "cannot set a resolver for conflict type \"{name}\""
         )
         .detail(
             "These conflicts are always resolved by row versions and tombstones, so that all nodes converge.",
@@ -383,9 +377,9 @@ fn function_named(name: &str, relation: &Relation) -> SqlResult<Function> {
         "Use one of {builtin}, or the schema-qualified name of a function with signature {signature}."
     );
     let unknown = |detail: String| {
-        Report::new(
-            Code::ERRCODE_UNDEFINED_FUNCTION,
-            format!("\"{name}\" is neither a resolver nor a function"),
+        report!(
+            ERRCODE_UNDEFINED_FUNCTION,
+            "\"{name}\" is neither a resolver nor a function"
         )
         .detail(detail)
         .hint(hint.clone())
@@ -406,9 +400,10 @@ fn function_named(name: &str, relation: &Relation) -> SqlResult<Function> {
     let function = found.swap_remove(0);
     let fits = function.fits && function.kind == 'f' && !function.returns_set && function.returns == "text";
     if !fits {
-        return Err(Report::new(
-            Code::ERRCODE_INVALID_FUNCTION_DEFINITION,
-            format!("function {} cannot be a resolver", function.signature),
+        return Err(report!(
+            ERRCODE_INVALID_FUNCTION_DEFINITION,
+            "function {} cannot be a resolver",
+            function.signature
         )
         .detail(match function.kind {
             'p' => "It is a procedure.".to_owned(),
@@ -420,13 +415,11 @@ fn function_named(name: &str, relation: &Relation) -> SqlResult<Function> {
         .hint(format!("A resolver must have the signature {signature}.")));
     }
     if !function.callable {
-        return Err(Report::new(
-            Code::ERRCODE_INSUFFICIENT_PRIVILEGE,
-            format!(
-                "owner of table {} does not have permission to call function {}",
-                relation.quoted(),
-                function.signature
-            ),
+        return Err(report!(
+            ERRCODE_INSUFFICIENT_PRIVILEGE,
+            "owner of table {} does not have permission to call function {}",
+            relation.quoted(),
+            function.signature
         )
         .detail("A resolver runs as the table's owner.")
         .hint("Grant the owner EXECUTE on the function and USAGE on its schema."));
@@ -444,22 +437,18 @@ fn note_divergence(
 ) {
     let table = relation.quoted();
     let name = function.map_or(resolver.as_str(), |function| &function.signature);
-    let warning = Report::new(
-        Code::ERRCODE_SUCCESSFUL_COMPLETION,
-        format!(
-            "resolver {name} for {} may cause table {table} to diverge between nodes",
-            kind.as_str()
-        ),
+    let warning = report!(
+        ERRCODE_SUCCESSFUL_COMPLETION,
+        "resolver {name} for {} may cause table {table} to diverge between nodes",
+        kind.as_str()
     );
     match resolver.converges(kind) {
         Some(true) => {}
         _ if resolver == Resolver::Error => {
-            let notice = Report::new(
-                Code::ERRCODE_SUCCESSFUL_COMPLETION,
-                format!(
-                    "changes to table {table} that cause conflict {} will be quarantined",
-                    kind.as_str()
-                ),
+            let notice = report!(
+                ERRCODE_SUCCESSFUL_COMPLETION,
+                "changes to table {table} that cause conflict {} will be quarantined",
+                kind.as_str()
             )
             .detail("The nodes differ until each such change is resolved.")
             .hint("See ha.exceptions.");
@@ -613,9 +602,9 @@ fn compare(here: &[RuleSummary], there: &[RuleSummary], remote_name: &str) -> Ve
 pub(crate) fn warn_of_differences(theirs: &RemoteRules, remote_name: &str) -> SqlResult<()> {
     let found = differences(theirs, remote_name)?;
     if !found.is_empty() {
-        Report::new(
-            Code::ERRCODE_WARNING,
-            format!("this node and {remote_name} resolve conflicts differently and will diverge"),
+        report!(
+            ERRCODE_WARNING,
+            "this node and {remote_name} resolve conflicts differently and will diverge"
         )
         .detail(format!("{}.", found.join("; ")))
         .hint(SAME_RULES_HINT)

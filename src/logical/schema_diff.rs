@@ -4,13 +4,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use pg_ha_model::sql::{definition, keywords};
-use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 
 use crate::node::catalog;
 use crate::node::local::require_local_node;
 use crate::node::peer::connection::Peer;
 use crate::node::peer::groups;
-use crate::pg::error::{Report, SqlResult};
+use crate::pg::error::SqlResult;
 use crate::pg::{server, spi, subxact};
 
 const QUERY: &str = include_str!("schema_diff.sql");
@@ -259,12 +258,9 @@ pub(crate) fn against_nodes(node_name: Option<String>) -> SqlResult<Vec<(String,
     let nodes = match node_name {
         None => groups::others()?,
         Some(name) => vec![catalog::by_name(&name)?.ok_or_else(|| {
-            Report::new(
-                Code::ERRCODE_UNDEFINED_OBJECT,
-                format!("node \"{name}\" does not exist"),
-            )
-            .detail("This node knows no node of that name.")
-            .hint("See ha.nodes for the known nodes.")
+            report!(ERRCODE_UNDEFINED_OBJECT, "node \"{name}\" does not exist")
+                .detail("This node knows no node of that name.")
+                .hint("See ha.nodes for the known nodes.")
         })?],
     };
     let mut rows = Vec::new();

@@ -3,11 +3,10 @@
 //! This runs at every start, on members and others alike: backups of such a file outlive the upgrade.
 
 use pg_ha_model::auto_conf;
-use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 
 use crate::group::{rejoin, settings};
 use crate::node::state_dir;
-use crate::pg::error::{Report, SqlResult};
+use crate::pg::error::SqlResult;
 use crate::pg::{config, encoding, server};
 
 /// Cleans the file and rereads the configuration, in a postmaster that starts.
@@ -34,9 +33,9 @@ pub(super) fn clean() -> SqlResult<()> {
     }
     config::reread_at_start();
     let names: Vec<&str> = changes.iter().map(|(name, _)| *name).collect();
-    Report::new(
-        Code::ERRCODE_SUCCESSFUL_COMPLETION,
-        "removed the settings of an earlier release of pg_ha from \"postgresql.auto.conf\"",
+    report!(
+        ERRCODE_SUCCESSFUL_COMPLETION,
+        "removed the settings of an earlier release of pg_ha from \"postgresql.auto.conf\""
     )
     .detail(format!("Changed parameters: {}.", names.join(", ")))
     .log();

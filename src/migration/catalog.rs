@@ -120,11 +120,7 @@ fn with_blockers(error: Report) -> Report {
 
 fn report_success(warnings: &[Problem]) {
     let message = format!("updated the catalog to that of {}", Release::PREVIOUS);
-    Report::new(
-        Code::ERRCODE_SUCCESSFUL_COMPLETION,
-        format!("pg_ha has {message}"),
-    )
-    .log();
+    report!(ERRCODE_SUCCESSFUL_COMPLETION, "pg_ha has {message}").log();
     record(Severity::Info, &message);
     for warning in warnings {
         record(Severity::Warning, &warning.text);

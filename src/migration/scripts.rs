@@ -2,12 +2,11 @@
 //! cannot work. So that work waits for the end of the `CREATE EXTENSION` or `ALTER EXTENSION`.
 
 use pg_ha_model::{CatalogState, Release};
-use pgrx::PgSqlErrorCode as Code;
 
 use crate::logical::catalog::residency_labels::PROVIDER;
 use crate::logical::ddl::privileged;
 use crate::node::release::{catalog_state, has_catalog};
-use crate::pg::error::{Report, SqlResult, or_raise};
+use crate::pg::error::{SqlResult, or_raise};
 use crate::pg::process_cell::ProcessRefCell;
 use crate::pg::utility::{AfterStep, Statement};
 use crate::pg::{security_label, server, session, xact};
@@ -48,12 +47,10 @@ fn finish(is_new: bool) -> SqlResult<()> {
     if deferred.is_empty() || is_new && security_label::all(PROVIDER).is_empty() {
         return Ok(());
     }
-    Err(Report::new(
-        Code::ERRCODE_FEATURE_NOT_SUPPORTED,
-        format!(
-            "cannot stop at a version of extension \"pg_ha\" before {}",
-            Release::PREVIOUS
-        ),
+    Err(report!(
+        ERRCODE_FEATURE_NOT_SUPPORTED,
+        "cannot stop at a version of extension \"pg_ha\" before {}",
+        Release::PREVIOUS
     )
     .detail("This library does not work on the catalog of such a version.")
     .hint("Leave out the version."))

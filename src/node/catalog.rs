@@ -182,7 +182,7 @@ pub(crate) fn provider_slots() -> Result<Vec<(String, bool)>, Error> {
         "SELECT slot_name::text, active FROM pg_catalog.pg_replication_slots \
           WHERE plugin = 'pg_ha' AND database = pg_catalog.current_database() ORDER BY 1",
         &[],
-        |row| Ok((row.get(1)?, row.get(2)?)),
+        columns!(_, _),
     )
 }
 

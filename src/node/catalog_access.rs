@@ -8,11 +8,10 @@
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 
-use pgrx::PgSqlErrorCode as Code;
 use pgrx::pg_sys::Oid;
 
 use super::redaction;
-use crate::pg::error::{Report, SqlResult};
+use crate::pg::error::SqlResult;
 use crate::pg::permissions::{self, Access};
 use crate::pg::{inval, server, session};
 
@@ -121,7 +120,7 @@ pub(crate) fn check(access: &Access) -> SqlResult<()> {
         return Ok(());
     }
     let message = format!("permission denied for relation ha.{name}");
-    Err(Report::new(Code::ERRCODE_INSUFFICIENT_PRIVILEGE, message)
+    Err(report!(ERRCODE_INSUFFICIENT_PRIVILEGE, message)
         .detail(detail)
         .hint(hint))
 }
@@ -133,9 +132,9 @@ fn check_subscriptions(access: &Access) -> SqlResult<()> {
     if !reads_passwords || session::is_superuser(access.role()) || session::find_role(IMPORT_ROLE).is_none() {
         return Ok(());
     }
-    Err(Report::new(
-        Code::ERRCODE_INSUFFICIENT_PRIVILEGE,
-        "permission denied for table pg_subscription",
+    Err(report!(
+        ERRCODE_INSUFFICIENT_PRIVILEGE,
+        "permission denied for table pg_subscription"
     )
     .detail("During an import, only superusers can read column \"subconninfo\".")
     .hint("Select the other columns."))

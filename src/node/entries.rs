@@ -8,7 +8,6 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use pg_ha_model::group::{Entries, passwords};
-use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 
 use super::identity;
 use super::state_dir::{self, read_json, write_json};
@@ -39,9 +38,9 @@ pub(crate) fn set(key: &str, value: Option<&str>) -> SqlResult<()> {
     let start = Instant::now();
     while !compare_and_set(key, get(key).as_deref(), value)? {
         if start.elapsed() > TIMEOUT {
-            return Err(Report::new(
-                Code::ERRCODE_T_R_SERIALIZATION_FAILURE,
-                format!("could not change \"{key}\" due to concurrent changes"),
+            return Err(report!(
+                ERRCODE_T_R_SERIALIZATION_FAILURE,
+                "could not change \"{key}\" due to concurrent changes"
             )
             .hint("Try again."));
         }

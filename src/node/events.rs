@@ -10,14 +10,12 @@ use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use pg_ha_model::record::{self, ReadEnd};
-use pgrx::pg_sys::errcodes::PgSqlErrorCode;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::identity;
 use super::state_dir::{Error, directory, ensure_directory, lock, private_file};
 use crate::guc;
-use crate::pg::error::Report;
 use crate::shmem::databases;
 
 /// Longer texts are cut, so that one event cannot push out all others.
@@ -115,12 +113,11 @@ fn store(
         details,
     };
     if let Err(error) = append(&event) {
-        Report::new(
-            PgSqlErrorCode::ERRCODE_IO_ERROR,
-            format!(
-                "pg_ha could not record event \"{}\": {}",
-                event.kind, event.message
-            ),
+        report!(
+            ERRCODE_IO_ERROR,
+            "pg_ha could not record event \"{}\": {}",
+            event.kind,
+            event.message
         )
         .detail(crate::pg::error::sentence(&error.to_string()))
         .log();

@@ -1,12 +1,11 @@
 //! The local node, and the errors for a database that is none or cannot be written.
 
 use pg_ha_model::Release;
-use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 
 use crate::node::catalog::{self as node_catalog, Node};
 use crate::node::release::has_catalog;
 use crate::node::{identity, outdated_catalog};
-use crate::pg::error::{Report, SqlResult};
+use crate::pg::error::SqlResult;
 use crate::pg::server;
 
 /// The local node, if this database is one.
@@ -20,12 +19,10 @@ pub(crate) fn require_origin() -> SqlResult<Node> {
     match identity::current()? {
         Some(identity) if identity.group_id != local.node_id => node_catalog::by_id(identity.group_id)?
             .ok_or_else(|| {
-                Report::new(
-                    Code::ERRCODE_DATA_CORRUPTED,
-                    format!(
-                        "could not find the node that created group \"{}\"",
-                        local.group_name
-                    ),
+                report!(
+                    ERRCODE_DATA_CORRUPTED,
+                    "could not find the node that created group \"{}\"",
+                    local.group_name
                 )
                 .detail(format!(
                     "There is no node with id {} in ha.nodes.",
@@ -40,9 +37,9 @@ pub(crate) fn require_origin() -> SqlResult<Node> {
 /// Like [`local_node`], but fails if this database is not a node.
 pub(crate) fn require_local_node() -> SqlResult<Node> {
     local_node()?.ok_or_else(|| {
-        Report::new(
-            Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-            "this database is not a node",
+        report!(
+            ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+            "this database is not a node"
         )
         .detail(match server::database_name(server::database_oid()) {
             Some(database) => format!("No node was created in database \"{database}\" of this server."),
@@ -65,9 +62,9 @@ pub(crate) fn require_updated_primary(what: &str) -> SqlResult<()> {
     if has_catalog() {
         return Ok(());
     }
-    Err(Report::new(
-        Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-        format!("cannot {what} before extension \"pg_ha\" is updated"),
+    Err(report!(
+        ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+        "cannot {what} before extension \"pg_ha\" is updated"
     )
     .detail(format!(
         "Its catalog in this database is older than {}.",
@@ -79,12 +76,11 @@ pub(crate) fn require_updated_primary(what: &str) -> SqlResult<()> {
 /// Fails on a standby.
 pub(crate) fn reject_in_recovery(what: &str) -> SqlResult<()> {
     if server::in_recovery() {
-        return Err(Report::new(
-            Code::ERRCODE_READ_ONLY_SQL_TRANSACTION,
-            format!("cannot {what} on a standby"),
-        )
-        .detail("The server is in recovery.")
-        .hint("Run it on the primary."));
+        return Err(
+            report!(ERRCODE_READ_ONLY_SQL_TRANSACTION, "cannot {what} on a standby")
+                .detail("The server is in recovery.")
+                .hint("Run it on the primary."),
+        );
     }
     Ok(())
 }

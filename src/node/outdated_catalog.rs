@@ -101,9 +101,9 @@ fn blocks_update() -> SqlResult<bool> {
 }
 
 fn outdated() -> Report {
-    Report::new(
-        Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-        "the catalog of extension \"pg_ha\" is outdated in this database",
+    report!(
+        ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+        "the catalog of extension \"pg_ha\" is outdated in this database"
     )
     .detail(format!(
         "pg_ha {} works on the catalog of {} or later.",

@@ -5,10 +5,9 @@
 
 pub(crate) use pg_ha_model::group::passwords::Place;
 use pg_ha_model::group::passwords::{self, Change, Passwords};
-use pgrx::PgSqlErrorCode as Code;
 
 use super::{entries, identity};
-use crate::pg::error::{Report, SqlResult};
+use crate::pg::error::SqlResult;
 use crate::pg::{server, spi};
 
 /// What gives a group a password that it has lost.
@@ -35,9 +34,9 @@ pub(crate) fn complete(given: String) -> SqlResult<String> {
     if !passwords::is_concealed(&whole) {
         return Ok(whole);
     }
-    Err(Report::new(
-        Code::ERRCODE_INVALID_PARAMETER_VALUE,
-        "connection string has a masked password",
+    Err(report!(
+        ERRCODE_INVALID_PARAMETER_VALUE,
+        "connection string has a masked password"
     )
     .detail("This server's state directory has no password for its role.")
     .hint("Pass the password itself. If it is lost, run \"pg_ha rotate-password\"."))

@@ -1,8 +1,6 @@
 //! Server prerequisites of a node. `ha.doctor` lists all checks; `ha.node_create` and `ha.sub_create` fail at the first
 //! one that does not pass.
 
-use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
-
 use super::{capacity, state_dir};
 use crate::pg::error::{Report, SqlResult};
 use crate::pg::server;
@@ -135,9 +133,9 @@ pub(crate) fn require_multi_master() -> SqlResult<()> {
     let Some(missing) = missing_for_multi_master() else {
         return Ok(());
     };
-    Err(Report::new(
-        Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-        "cannot use multi-master with this server's settings",
+    Err(report!(
+        ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+        "cannot use multi-master with this server's settings"
     )
     .detail(format!("It needs {missing}."))
     .hint(
@@ -191,12 +189,12 @@ pub(crate) fn provider_checks(settings: &SettingLookup<'_>, slots: usize, sender
 pub(crate) fn require(checks: Vec<Check>, provider: Option<&str>) -> SqlResult<()> {
     match checks.into_iter().find(|check| !check.ok) {
         None => Ok(()),
-        Some(check) => Err(Report::new(
-            Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+        Some(check) => Err(report!(
+            ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
             match provider {
                 None => format!("{} must be {}", check.name, check.wanted),
                 Some(_) => format!("on the provider, {} must be {}", check.name, check.wanted),
-            },
+            }
         )
         .detail(match provider {
             None => format!("It is {}.", check.found),

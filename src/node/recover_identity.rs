@@ -1,7 +1,6 @@
 //! Identity recovery for a stand-alone node that lost its state directory. The catalog still describes the node. Only
 //! the administrator can confirm that this server is that node, because a copy of the data looks the same.
 
-use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 use serde_json::json;
 
 use super::catalog::{self, Node};
@@ -9,7 +8,7 @@ use super::events::{self, Severity};
 use super::group_members;
 use super::identity::{self, Identity};
 use super::peer::dsn_checks;
-use crate::pg::error::{Report, SqlResult};
+use crate::pg::error::SqlResult;
 use crate::pg::{server, xact};
 use crate::{guc, shmem};
 
@@ -32,17 +31,17 @@ pub(crate) fn former_node(name: Option<&str>) -> SqlResult<Option<Node>> {
 pub(crate) fn recover(node: &Node) -> SqlResult<String> {
     let name = node.node_name.clone();
     if let Some(configured) = guc::node_name().filter(|configured| *configured != name) {
-        return Err(Report::new(
-            Code::ERRCODE_INVALID_PARAMETER_VALUE,
-            format!("this server is configured to be node \"{configured}\""),
+        return Err(report!(
+            ERRCODE_INVALID_PARAMETER_VALUE,
+            "this server is configured to be node \"{configured}\""
         )
         .detail(format!("The name given is \"{name}\"."))
         .hint("Pass that name, or change ha.node_name in postgresql.conf and restart the server."));
     }
     if group_members::is_of_further_database(node) {
-        return Err(Report::new(
-            Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-            format!("cannot recover node \"{name}\" in this database"),
+        return Err(report!(
+            ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+            "cannot recover node \"{name}\" in this database"
         )
         .detail("This was not the first database that the server replicated.")
         .hint("Run ha.rejoin() in that database, and then here."));
@@ -54,9 +53,9 @@ pub(crate) fn recover(node: &Node) -> SqlResult<String> {
         checked => checked?,
     }
     if is_password_lost {
-        Report::new(
-            Code::ERRCODE_WARNING,
-            "the nodes' password was lost with the state directory",
+        report!(
+            ERRCODE_WARNING,
+            "the nodes' password was lost with the state directory"
         )
         .detail("A group that subscribes to this one will pass it on.")
         .hint("If there is none, run \"pg_ha rotate-password\".")

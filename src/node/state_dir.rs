@@ -49,15 +49,14 @@ impl From<Error> for Report {
                          can write to, outside the data directory.",
                     )
             }
-            Error::Damaged { path, reason } => Report::new(
-                Code::ERRCODE_DATA_CORRUPTED,
-                format!("file \"{}\" is damaged", path.display()),
-            )
-            .detail(sentence(&reason))
-            .hint("Restore the file, or remove it if this server should no longer be that node."),
-            Error::Locked { path } => Report::new(
-                Code::ERRCODE_OBJECT_IN_USE,
-                "another session is changing this server's state directory",
+            Error::Damaged { path, reason } => {
+                report!(ERRCODE_DATA_CORRUPTED, "file \"{}\" is damaged", path.display())
+                    .detail(sentence(&reason))
+                    .hint("Restore the file, or remove it if this server should no longer be that node.")
+            }
+            Error::Locked { path } => report!(
+                ERRCODE_OBJECT_IN_USE,
+                "another session is changing this server's state directory"
             )
             .detail(format!("That session holds a lock on \"{}\".", path.display()))
             .hint("Wait until it is done, then try again."),

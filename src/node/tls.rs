@@ -53,21 +53,18 @@ fn with_configured_names(names: &[String]) -> Vec<String> {
 /// Stores an authority, or a new one, and issues this server's certificate.
 pub(crate) fn install(names: &[String], authority: Option<&str>) -> SqlResult<()> {
     if let Some(name) = names.iter().find(|name| !pg_ha_tls::is_valid_name(name)) {
-        return Err(Report::new(
-            Code::ERRCODE_INVALID_PARAMETER_VALUE,
-            format!("invalid name for a certificate: \"{name}\""),
+        return Err(report!(
+            ERRCODE_INVALID_PARAMETER_VALUE,
+            "invalid name for a certificate: \"{name}\""
         )
         .hint("Pass host names or IP addresses."));
     }
     let _lock = state_dir::lock(LOCK, LOCK_TIMEOUT)?;
     let authority = match authority {
         Some(pem) => Authority::parse(pem).map_err(|error| {
-            Report::new(
-                Code::ERRCODE_INVALID_PARAMETER_VALUE,
-                "invalid certificate authority",
-            )
-            .detail(sentence(&error.to_string()))
-            .hint("Pass the text of authority.pem in another member's state directory.")
+            report!(ERRCODE_INVALID_PARAMETER_VALUE, "invalid certificate authority")
+                .detail(sentence(&error.to_string()))
+                .hint("Pass the text of authority.pem in another member's state directory.")
         })?,
         // A repeated call must not replace the authority that the other nodes trust.
         None => match files().authority() {
@@ -160,9 +157,9 @@ pub(crate) fn renew_now() -> SqlResult<()> {
     if renew(&[], true, LOCK_TIMEOUT)? {
         return Ok(());
     }
-    Err(Report::new(
-        Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-        "this server has no certificate authority",
+    Err(report!(
+        ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+        "this server has no certificate authority"
     )
     .detail(format!(
         "File \"{}\" does not exist.",

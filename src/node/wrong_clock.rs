@@ -2,7 +2,6 @@
 
 use pg_ha_model::PgTimestamp;
 use pg_ha_replication::conflict::clock_floor::lead;
-use pgrx::pg_sys::errcodes::PgSqlErrorCode;
 
 use crate::pg::error::Report;
 use crate::pg::{now, time_text};
@@ -14,10 +13,7 @@ pub(crate) const WAY_OUT: &str = "To go on at once, run \"SELECT ha.parameter_se
 
 /// Why a change with this commit time waits, and what to do.
 pub(crate) fn explain_wait(version: PgTimestamp) -> Report {
-    Report::new(
-        PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-        "the provider has changes from the future",
-    )
+    report!(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE, "the provider has changes from the future")
     .detail(format!(
         "Their timestamp is {}, {} ms ahead of this server's clock. They wait until then, because local commits would \
          fail meanwhile.",

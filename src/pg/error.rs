@@ -37,9 +37,9 @@ impl Report {
 
     /// The error for a null argument of an SQL function that needs a value.
     pub(crate) fn null_argument(argument: &str) -> Report {
-        Report::new(
-            PgSqlErrorCode::ERRCODE_NULL_VALUE_NOT_ALLOWED,
-            format!("argument \"{argument}\" must not be null"),
+        report!(
+            ERRCODE_NULL_VALUE_NOT_ALLOWED,
+            "argument \"{argument}\" must not be null"
         )
         .detail("The value given is null.")
         .hint("Pass a value, or omit the argument if it has a default.")
@@ -47,7 +47,7 @@ impl Report {
 
     /// An I/O error, with its text as the message.
     pub(crate) fn io(error: std::io::Error) -> Report {
-        Report::new(PgSqlErrorCode::ERRCODE_IO_ERROR, error.to_string())
+        report!(ERRCODE_IO_ERROR, error.to_string())
     }
 
     /// Replaces the SQLSTATE.
@@ -194,12 +194,9 @@ impl fmt::Display for Report {
 
 impl From<TooOld> for Report {
     fn from(error: TooOld) -> Report {
-        Report::new(
-            PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-            error.to_string(),
-        )
-        .detail(TooOld::DETAIL)
-        .hint(TooOld::hint())
+        report!(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE, error.to_string())
+            .detail(TooOld::DETAIL)
+            .hint(TooOld::hint())
     }
 }
 

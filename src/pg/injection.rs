@@ -25,9 +25,8 @@ pub(crate) mod enabled {
     use std::path::Path;
     use std::time::Duration;
 
-    use pgrx::{PgSqlErrorCode as Code, pg_sys};
+    use pgrx::pg_sys;
 
-    use crate::pg::error::Report;
     use crate::pg::{latch, server};
 
     /// The harness recognises a build with injection points by this text.
@@ -50,7 +49,7 @@ pub(crate) mod enabled {
             pause_while_exists(&reached);
         } else if take("fail") {
             let message = format!("error at injection point \"{name}\"");
-            Report::new(Code::ERRCODE_INTERNAL_ERROR, message).raise();
+            report!(ERRCODE_INTERNAL_ERROR, message).raise();
         }
     }
 

@@ -4,12 +4,11 @@ use std::ffi::{CStr, CString};
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 
-use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 use pgrx::pg_sys::{self, GucAction, GucContext, GucSource};
 
 use super::compat::guc;
 use super::encoding;
-use super::error::{Report, SqlResult};
+use super::error::SqlResult;
 
 fn record(name: &str) -> Option<&'static pg_sys::config_generic> {
     // SAFETY: null or a record that lives as long as the process. Callers read it before they call the server again.
@@ -58,7 +57,7 @@ pub(crate) fn validate(name: &str, value: Option<&str>) -> SqlResult<()> {
         Some(true) => {}
         Some(false) => {
             let message = format!("parameter \"{name}\" cannot be changed");
-            return Err(Report::new(Code::ERRCODE_CANT_CHANGE_RUNTIME_PARAM, message));
+            return Err(report!(ERRCODE_CANT_CHANGE_RUNTIME_PARAM, message));
         }
         // A configuration file accepts a custom name only with exactly one dot.
         None if name
@@ -66,9 +65,7 @@ pub(crate) fn validate(name: &str, value: Option<&str>) -> SqlResult<()> {
             .is_some_and(|(prefix, rest)| is_word(prefix) && is_word(rest)) => {}
         None => {
             let message = format!("unrecognized configuration parameter \"{name}\"");
-            return Err(
-                Report::new(Code::ERRCODE_UNDEFINED_OBJECT, message).hint("See pg_settings for the names.")
-            );
+            return Err(report!(ERRCODE_UNDEFINED_OBJECT, message).hint("See pg_settings for the names."));
         }
     }
     let Some(value) = value else { return Ok(()) };
@@ -77,9 +74,9 @@ pub(crate) fn validate(name: &str, value: Option<&str>) -> SqlResult<()> {
         encoding::c_string(value),
         value.contains(['\n', '\r']),
     ) else {
-        return Err(Report::new(
-            Code::ERRCODE_INVALID_PARAMETER_VALUE,
-            "a parameter's value must not contain a line break",
+        return Err(report!(
+            ERRCODE_INVALID_PARAMETER_VALUE,
+            "a parameter's value must not contain a line break"
         ));
     };
     let _validation = Validation::begin();

@@ -4,7 +4,6 @@
 
 use std::time::Duration;
 
-use pgrx::PgSqlErrorCode as Code;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -48,10 +47,7 @@ pub(crate) fn ask_in<A: DeserializeOwned>(
     let _stop = Stop;
     let launch = |queue| bgworker::start_check_worker(database, function, queue);
     if !lock_group::start(&serde_json::to_vec(&(queue, request)).map_err(invalid)?, launch) {
-        return Err(Report::new(
-            Code::ERRCODE_CONFIGURATION_LIMIT_EXCEEDED,
-            "could not start a background worker",
-        )
+        return Err(report!(ERRCODE_CONFIGURATION_LIMIT_EXCEEDED, "could not start a background worker")
         .detail("All max_worker_processes are in use. Other roles' tables are read in a worker, unless a superuser asks.")
         .hint("Try again, or raise max_worker_processes."));
     }
@@ -67,9 +63,9 @@ pub(crate) fn ask_in<A: DeserializeOwned>(
         latch::wait(POLL_INTERVAL);
     }
     let exited = || {
-        Report::new(
-            Code::ERRCODE_ADMIN_SHUTDOWN,
-            "background worker exited without an answer",
+        report!(
+            ERRCODE_ADMIN_SHUTDOWN,
+            "background worker exited without an answer"
         )
         .hint("See the server log, and try again.")
     };
@@ -112,5 +108,5 @@ pub(crate) fn serve<R: DeserializeOwned, A: Serialize>(queue: u32, answer: impl 
 }
 
 fn invalid(error: serde_json::Error) -> Report {
-    Report::new(Code::ERRCODE_INTERNAL_ERROR, error.to_string())
+    report!(ERRCODE_INTERNAL_ERROR, error.to_string())
 }

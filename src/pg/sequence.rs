@@ -3,9 +3,9 @@
 use std::ffi::CStr;
 
 use pg_ha_replication::interleave::Position;
-use pgrx::{IntoDatum, PgSqlErrorCode, pg_sys};
+use pgrx::{IntoDatum, pg_sys};
 
-use super::error::{Report, SqlResult};
+use super::error::SqlResult;
 use super::scope::as_superuser;
 use super::systable;
 use super::utility::{Statement, find_table, members};
@@ -301,9 +301,9 @@ pub(crate) fn require_setval_privilege(function: u32) -> SqlResult<()> {
     // SAFETY: that function takes an oid and a text, and returns a boolean.
     match unsafe { pgrx::direct_function_call(pg_sys::has_function_privilege_id, &arguments) } {
         Some(true) => Ok(()),
-        _ => Err(Report::new(
-            PgSqlErrorCode::ERRCODE_INSUFFICIENT_PRIVILEGE,
-            "permission denied for function setval",
+        _ => Err(report!(
+            ERRCODE_INSUFFICIENT_PRIVILEGE,
+            "permission denied for function setval"
         )),
     }
 }

@@ -3,10 +3,10 @@
 use std::ffi::{CStr, c_int};
 
 use pg_ha_model::sql::quote_identifier;
+use pgrx::PgMemoryContexts;
 use pgrx::pg_sys::{self, Oid};
-use pgrx::{PgMemoryContexts, PgSqlErrorCode};
 
-use super::error::{Report, SqlResult};
+use super::error::SqlResult;
 use super::{datum, encoding, scope, server};
 
 /// The current user's name, and whether that is a superuser. In a transaction.
@@ -254,9 +254,9 @@ pub(crate) fn run_sql(sql: &str) -> SqlResult<()> {
     if outcome >= 0 {
         return Ok(());
     }
-    Err(Report::new(
-        PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
-        "cannot run this command from a function",
+    Err(report!(
+        ERRCODE_FEATURE_NOT_SUPPORTED,
+        "cannot run this command from a function"
     )
     .detail("Transaction control and COPY to or from the client are not allowed there.")
     .hint("Remove those statements."))

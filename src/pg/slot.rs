@@ -9,14 +9,14 @@ pub(crate) mod view;
 use std::cell::Cell;
 use std::ffi::CString;
 
-use pgrx::{PgSqlErrorCode, pg_sys};
+use pgrx::pg_sys;
 
 use super::error::{Report, SqlResult};
 use super::{bgworker, compat};
 
 /// A slot's name as a C string.
 pub(super) fn c_name(name: &str) -> SqlResult<CString> {
-    CString::new(name).map_err(|error| Report::new(PgSqlErrorCode::ERRCODE_INVALID_NAME, error.to_string()))
+    CString::new(name).map_err(|error| report!(ERRCODE_INVALID_NAME, error.to_string()))
 }
 
 /// Invalidates a slot as the server does when `max_slot_wal_keep_size` is exceeded. It retains no more WAL or dead

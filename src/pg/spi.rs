@@ -16,7 +16,6 @@ use std::collections::BTreeMap;
 use std::ffi::{CString, c_char, c_int};
 
 use pgrx::datum::DatumWithOid;
-use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 use pgrx::spi::{self, OwnedPreparedStatement, Spi, SpiHeapTupleData, SpiTupleTable};
 use pgrx::{JsonB, pg_sys};
 
@@ -40,7 +39,7 @@ pub(crate) enum Error {
 
 impl From<Error> for Report {
     fn from(error: Error) -> Report {
-        Report::new(Code::ERRCODE_INTERNAL_ERROR, error.to_string())
+        report!(ERRCODE_INTERNAL_ERROR, error.to_string())
     }
 }
 

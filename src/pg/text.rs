@@ -7,14 +7,12 @@ use std::ffi::CStr;
 
 use pgrx::callconv::{Arg, ArgAbi, BoxRet, FcInfo};
 use pgrx::datum::{FromDatum, IntoDatum};
-use pgrx::pg_sys::errcodes::PgSqlErrorCode;
 use pgrx::pg_sys::{self, Datum, Oid};
 use pgrx::pgrx_sql_entity_graph::metadata::{
     ArgumentError, ReturnsError, ReturnsRef, SqlMappingRef, SqlTranslatable, TypeOrigin,
 };
 
 use super::encoding;
-use super::error::Report;
 
 /// A value of type `text`.
 pub(crate) struct Text(pub(crate) String);
@@ -101,13 +99,10 @@ impl Json {
         // SAFETY: the datum is a jsonb, whose text is copied.
         match serde_json::from_str(&encoding::decode(&unsafe { jsonb_text(datum) })) {
             Ok(value) => Json(value),
-            Err(error) => Report::new(
-                PgSqlErrorCode::ERRCODE_INVALID_PARAMETER_VALUE,
-                "cannot read JSON value",
-            )
-            .detail(super::error::sentence(&error.to_string()))
-            .hint("Use less deeply nested values, and numbers within the range of double precision.")
-            .raise(),
+            Err(error) => report!(ERRCODE_INVALID_PARAMETER_VALUE, "cannot read JSON value")
+                .detail(super::error::sentence(&error.to_string()))
+                .hint("Use less deeply nested values, and numbers within the range of double precision.")
+                .raise(),
         }
     }
 

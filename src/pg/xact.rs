@@ -13,10 +13,9 @@ use std::panic::AssertUnwindSafe;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 
-use pgrx::pg_sys::errcodes::PgSqlErrorCode;
 use pgrx::{PgTryBuilder, pg_sys};
 
-use super::error::{Report, SqlResult};
+use super::error::SqlResult;
 use super::origin::Origin;
 
 type Closure = Box<dyn FnOnce()>;
@@ -217,9 +216,9 @@ pub(crate) fn has_closures() -> bool {
 pub(crate) fn run_closures(event: pg_sys::XactEvent::Type) {
     match event {
         pg_sys::XactEvent::XACT_EVENT_PRE_COMMIT => before_commit_now(),
-        pg_sys::XactEvent::XACT_EVENT_PRE_PREPARE => Report::new(
-            PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
-            "cannot PREPARE a transaction that has changed nodes or subscriptions",
+        pg_sys::XactEvent::XACT_EVENT_PRE_PREPARE => report!(
+            ERRCODE_FEATURE_NOT_SUPPORTED,
+            "cannot PREPARE a transaction that has changed nodes or subscriptions"
         )
         .detail("The actions that follow the commit can only run in this session.")
         .hint("Use COMMIT.")
@@ -305,9 +304,9 @@ fn run_catching_errors(closure: Closure) {
 }
 
 fn pg_log(what: &str) {
-    Report::new(
-        PgSqlErrorCode::ERRCODE_INTERNAL_ERROR,
-        format!("pg_ha ignored {what} in an end-of-transaction callback"),
+    report!(
+        ERRCODE_INTERNAL_ERROR,
+        "pg_ha ignored {what} in an end-of-transaction callback"
     )
     .log();
 }

@@ -3,7 +3,6 @@
 use pg_ha_model::Conninfo;
 use pg_ha_router_api::message::{FromRouter, ToRouter};
 use pg_ha_router_api::topology::{Guest, Topology};
-use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -21,12 +20,11 @@ pub(crate) fn rows(question: &ToRouter) -> SqlResult<Value> {
         Ok(FromRouter::Statistics(statistics)) => Ok(json!(statistics.pools)),
         Ok(FromRouter::Clients(clients)) => Ok(json!(clients)),
         Ok(FromRouter::LoginProblems(problems)) => Ok(json!(problems)),
-        Err(error) if !link::is_absent(&error) => Err(Report::new(
-            Code::ERRCODE_CONNECTION_FAILURE,
-            "could not query the router",
-        )
-        .detail(format!("The control connection failed: {error}."))
-        .hint("Check the server log, and try again.")),
+        Err(error) if !link::is_absent(&error) => {
+            Err(report!(ERRCODE_CONNECTION_FAILURE, "could not query the router")
+                .detail(format!("The control connection failed: {error}."))
+                .hint("Check the server log, and try again."))
+        }
         _ => Ok(json!([])),
     }
 }
@@ -85,9 +83,9 @@ pub(crate) fn try_logins(topology: Value) -> SqlResult<Value> {
 }
 
 fn invalid(argument: &str) -> Report {
-    Report::new(
-        Code::ERRCODE_INVALID_PARAMETER_VALUE,
-        format!("invalid value for argument \"{argument}\""),
+    report!(
+        ERRCODE_INVALID_PARAMETER_VALUE,
+        "invalid value for argument \"{argument}\""
     )
     .detail("The JSON value is not of the expected form.")
     .hint("This function is internal. Install the same version of pg_ha on all nodes.")

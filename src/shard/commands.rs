@@ -3,7 +3,6 @@
 use pg_ha_join::checks::some_of;
 use pg_ha_sharding::directory::{COORDINATOR, Directory, Group, Location, MAX_GROUPS, TransferMode};
 
-use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 use serde_json::{Value, json};
 
 use super::catalog::{self, Cluster};
@@ -146,9 +145,9 @@ impl Candidate {
             .zip(cluster.local().and_then(|own| own.location.address()));
         let (address, coordinator) = addresses.ok_or_else(|| unprepared("a primary has no address"))?;
         if report.uid == cluster.local_uid {
-            return Err(Report::new(
-                Code::ERRCODE_INVALID_PARAMETER_VALUE,
-                "that server is of the coordinator's group",
+            return Err(report!(
+                ERRCODE_INVALID_PARAMETER_VALUE,
+                "that server is of the coordinator's group"
             )
             .hint("Give the DSN of a member of another group."));
         }
@@ -171,10 +170,7 @@ impl Candidate {
     /// `replaced` is the uid of the entry that it takes the place of.
     fn check_names(&self, directory: &Directory, replaced: &str) -> SqlResult<()> {
         match directory.name_in_use(replaced, &self.description.group_name, &self.location.members) {
-            Some((name, group)) => Err(Report::new(
-                Code::ERRCODE_DUPLICATE_OBJECT,
-                format!("node name \"{name}\" is in use"),
-            )
+            Some((name, group)) => Err(report!(ERRCODE_DUPLICATE_OBJECT, "node name \"{name}\" is in use")
             .detail(format!("Group \"{}\" has a node of that name.", group.group_name))
             .hint("Names are unique in the whole cluster. Create that member of the new group under another name.")),
             None => Ok(()),
@@ -186,7 +182,7 @@ impl Candidate {
         let (name, tables) = (&self.description.group_name, &self.description.same_names);
         if !tables.is_empty() {
             let message = format!("group \"{name}\" has tables with the names of distributed ones");
-            return Err(Report::new(Code::ERRCODE_DUPLICATE_TABLE, message)
+            return Err(report!(ERRCODE_DUPLICATE_TABLE, message)
                 .detail(format!("Citus would drop {} there.", some_of(tables)))
                 .hint("In that group, drop them, move them to another schema, or rename them and their indexes."));
         }
@@ -235,7 +231,7 @@ pub(crate) fn add_group(dsn: &str) -> SqlResult<String> {
     }
     if groups.len() >= MAX_GROUPS {
         return Err(
-            Report::new(Code::ERRCODE_PROGRAM_LIMIT_EXCEEDED, "too many groups").detail(format!(
+            report!(ERRCODE_PROGRAM_LIMIT_EXCEEDED, "too many groups").detail(format!(
                 "A sharded cluster has at most {MAX_GROUPS}, with the coordinator's."
             )),
         );
@@ -289,11 +285,8 @@ fn find_group<'c>(cluster: &'c Cluster, name: &str) -> SqlResult<&'c Group> {
     let named = groups.iter().filter(|group| group.group_name == name);
     named.min_by_key(|group| group.attached).ok_or_else(|| {
         let names = quoted_list(groups.iter().map(|group| &*group.group_name));
-        Report::new(
-            Code::ERRCODE_UNDEFINED_OBJECT,
-            format!("shard group \"{name}\" does not exist"),
-        )
-        .detail(format!("The groups are {names}."))
+        report!(ERRCODE_UNDEFINED_OBJECT, "shard group \"{name}\" does not exist")
+            .detail(format!("The groups are {names}."))
     })
 }
 
@@ -370,7 +363,7 @@ pub(crate) fn remove_group(name: &str, force: bool, mode: TransferMode) -> SqlRe
     catalog::lock()?;
     let mut cluster = require_open_coordinator("ha.shard_group_remove()")?;
     let group = find_group(&cluster, name)?.clone();
-    let refusal = |message: &str| Report::new(Code::ERRCODE_INVALID_PARAMETER_VALUE, message);
+    let refusal = |message: &str| report!(ERRCODE_INVALID_PARAMETER_VALUE, message);
     if group.is_coordinator() {
         return Err(refusal("cannot remove the coordinator's group").hint("Name a shard group."));
     }
@@ -416,15 +409,12 @@ fn abandon(group: &Group) -> SqlResult<()> {
                 .hint("Remove it without force, which moves the shards away."));
         }
         let tables = quoted_list(tables.iter().map(|table| &*table.name));
-        Report::new(
-            Code::ERRCODE_WARNING,
-            format!("the shards of group \"{name}\" are lost"),
-        )
-        .detail(format!(
-            "Queries that need them, COPY and pg_dump fail on these tables: {tables}."
-        ))
-        .hint("Drop all of these tables before you create any again, or restore the whole cluster.")
-        .warn();
+        report!(ERRCODE_WARNING, "the shards of group \"{name}\" are lost")
+            .detail(format!(
+                "Queries that need them, COPY and pg_dump fail on these tables: {tables}."
+            ))
+            .hint("Drop all of these tables before you create any again, or restore the whole cluster.")
+            .warn();
     }
     citus::abandon_node(&node)
 }

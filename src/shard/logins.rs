@@ -1,14 +1,13 @@
 //! Logins between groups. Citus connects as the client's role, and so needs that role's password.
 
 use pg_ha_model::Conninfo;
-use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 
 use super::citus::{self, Login};
 use super::prerequisites::require_coordinator;
 use super::rows::one;
 use super::{catalog, commands};
 use crate::node::peer::connection::PeerError;
-use crate::pg::error::{Report, SqlResult};
+use crate::pg::error::SqlResult;
 use crate::pg::session;
 
 fn is_password_of(role: &str, password: &str) -> SqlResult<bool> {
@@ -25,11 +24,11 @@ pub(crate) fn set_password(role: &str, password: Option<&str>) -> SqlResult<()> 
     if let Some(password) = password {
         if session::find_role(role).is_none() {
             let message = format!("role \"{role}\" does not exist");
-            return Err(Report::new(Code::ERRCODE_UNDEFINED_OBJECT, message));
+            return Err(report!(ERRCODE_UNDEFINED_OBJECT, message));
         }
         if !is_password_of(role, password)? {
             let message = format!("that is not the password of role \"{role}\"");
-            return Err(Report::new(Code::ERRCODE_INVALID_PASSWORD, message)
+            return Err(report!(ERRCODE_INVALID_PASSWORD, message)
                 .detail("This function stores a role's password for Citus, and does not change it.")
                 .hint("Set it with ALTER ROLE first."));
         }

@@ -1,6 +1,5 @@
 //! What a group needs to be part of a sharded cluster.
 
-use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 use serde::Deserialize;
 
 use super::catalog::{self, Cluster};
@@ -12,11 +11,11 @@ use crate::pg::{server, spi};
 
 /// The error for a server that is not set up for this.
 pub(super) fn unprepared(message: impl Into<String>) -> Report {
-    Report::new(Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE, message)
+    report!(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE, message)
 }
 
 fn unsupported(message: impl Into<String>) -> Report {
-    Report::new(Code::ERRCODE_FEATURE_NOT_SUPPORTED, message)
+    report!(ERRCODE_FEATURE_NOT_SUPPORTED, message)
 }
 
 fn check_citus() -> SqlResult<()> {

@@ -3,7 +3,6 @@
 use std::time::{Duration, Instant};
 
 use pg_ha_sharding::directory::TransferMode;
-use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 
 use super::catalog;
 use super::citus::{self, Job, Table};
@@ -84,9 +83,9 @@ pub(super) fn running(mode: TransferMode) -> SqlResult<Option<i64>> {
         .filter(|job| !job.has_ended())
         .map(|job| job.job_id);
     if let Some(id) = id.filter(|_| mode == TransferMode::BlockWrites) {
-        Report::new(
-            Code::ERRCODE_WARNING,
-            format!("rebalance {id} is running already, and keeps its transfer mode"),
+        report!(
+            ERRCODE_WARNING,
+            "rebalance {id} is running already, and keeps its transfer mode"
         )
         .hint("To change that, run SELECT citus_rebalance_stop(), and try again.")
         .warn();
@@ -130,9 +129,9 @@ fn failure(job: &Job) -> Report {
         moves_done,
         ..
     } = job;
-    Report::new(
-        Code::ERRCODE_EXTERNAL_ROUTINE_EXCEPTION,
-        format!("rebalance {job_id} has ended as \"{state}\""),
+    report!(
+        ERRCODE_EXTERNAL_ROUTINE_EXCEPTION,
+        "rebalance {job_id} has ended as \"{state}\""
     )
     .detail(format!("{moves_done} of {moves} moves are done."))
     .more_detail(job.last_error.as_deref().unwrap_or_default())

@@ -5,7 +5,6 @@ use std::sync::atomic::Ordering::Acquire;
 use pg_ha_router_api::topology::{Guest, Role, Topology};
 use pg_ha_sharding::directory::{Address, Directory, Member, Tenure};
 use pg_ha_sharding::report::{Facts, GroupReport};
-use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -48,12 +47,9 @@ impl Call for Request {
     const FUNCTION: &str = "shard_request";
 
     fn invalid(error: serde_json::Error) -> Report {
-        Report::new(
-            Code::ERRCODE_INVALID_PARAMETER_VALUE,
-            "invalid shard request or reply",
-        )
-        .detail(format!("It could not be read: {error}."))
-        .hint("Check that all groups run the same version of pg_ha.")
+        report!(ERRCODE_INVALID_PARAMETER_VALUE, "invalid shard request or reply")
+            .detail(format!("It could not be read: {error}."))
+            .hint("Check that all groups run the same version of pg_ha.")
     }
 }
 
@@ -141,9 +137,9 @@ fn require_replication_role() -> SqlResult<()> {
     let query = "SELECT bool_and(rolsuper OR rolreplication) FROM pg_roles WHERE oid = ANY ($1)";
     match one(query, &[scope::callers().into()])? {
         Some(true) => Ok(()),
-        _ => Err(Report::new(
-            Code::ERRCODE_INSUFFICIENT_PRIVILEGE,
-            "permission denied for this shard request",
+        _ => Err(report!(
+            ERRCODE_INSUFFICIENT_PRIVILEGE,
+            "permission denied for this shard request"
         )
         .detail("Only roles with the REPLICATION attribute can make it.")),
     }
@@ -162,9 +158,9 @@ pub(super) fn report(own: WorkerReport, guest: Option<Guest>) -> SqlResult<Group
     // The controller of a new node describes it as a server without a group for a moment.
     let (Some(local), Some(state), 1..) = (topology.local_member(), shmem::shard::state(), topology.epoch.1)
     else {
-        return Err(Report::new(
-            Code::ERRCODE_CANNOT_CONNECT_NOW,
-            "this server does not know its group yet",
+        return Err(report!(
+            ERRCODE_CANNOT_CONNECT_NOW,
+            "this server does not know its group yet"
         )
         .hint("Check ha.status, and try again."));
     };

@@ -9,7 +9,6 @@ use pg_ha_backup_policy::restore_point::{self, KEEP_FROM_FILE};
 use pg_ha_sharding::directory::Group;
 use pg_ha_sharding::restore_points::{self as rules, Archive, NextXids, State};
 use pgrx::JsonB;
-use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -22,7 +21,7 @@ use crate::group::sharded;
 use crate::node::peer::call::Call;
 use crate::node::peer::connection::Peer;
 use crate::node::state_dir;
-use crate::pg::error::{Report, SqlResult};
+use crate::pg::error::SqlResult;
 use crate::pg::{self, server, spi};
 
 /// For a connection or an answer. Distributed commits wait meanwhile.
@@ -93,9 +92,9 @@ fn lock() -> SqlResult<()> {
         });
     }
     if citus::is_receiving_shard()? {
-        return Err(Report::new(
-            Code::ERRCODE_OBJECT_IN_USE,
-            "cannot create a restore point while a shard is moved",
+        return Err(report!(
+            ERRCODE_OBJECT_IN_USE,
+            "cannot create a restore point while a shard is moved"
         )
         .detail("The restored group would subscribe to the live cluster.")
         .hint("Try again between two moves, or after the rebalance."));
@@ -142,20 +141,18 @@ pub(crate) fn create(name: Option<&str>) -> SqlResult<String> {
     let cluster = require_open_coordinator("ha.restore_point_create()")?;
     if let Some(name) = name {
         if name.is_empty() || name.len() > MAX_NAME_BYTES || name.starts_with("pg_ha_") {
-            return Err(Report::new(
-                Code::ERRCODE_INVALID_PARAMETER_VALUE,
-                "invalid name of a restore point",
-            )
-            .detail(format!(
-                "A name has 1 to {MAX_NAME_BYTES} bytes, and does not begin with \"pg_ha_\"."
-            )));
+            return Err(
+                report!(ERRCODE_INVALID_PARAMETER_VALUE, "invalid name of a restore point").detail(format!(
+                    "A name has 1 to {MAX_NAME_BYTES} bytes, and does not begin with \"pg_ha_\"."
+                )),
+            );
         }
         if one(
             "SELECT EXISTS (SELECT FROM ha.restore_point_catalog WHERE name = $1)",
             &[name.into()],
         )? {
             let message = format!("restore point \"{name}\" already exists");
-            return Err(Report::new(Code::ERRCODE_DUPLICATE_OBJECT, message).hint("Choose another name."));
+            return Err(report!(ERRCODE_DUPLICATE_OBJECT, message).hint("Choose another name."));
         }
     }
     Ok(write(&cluster, &mut Groups::connect(&cluster)?, name)?.0)

@@ -2,11 +2,10 @@
 
 use pgrx::JsonB;
 use pgrx::datum::DatumWithOid;
-use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use crate::pg::error::{Report, SqlResult};
+use crate::pg::error::SqlResult;
 use crate::pg::{bgworker, spi};
 
 /// The rows of a query, each as a struct with its columns' names.
@@ -21,11 +20,8 @@ pub(super) fn one<T: DeserializeOwned>(query: &str, arguments: &[DatumWithOid<'_
     let value =
         bgworker::with_latest_snapshot(|| spi::read_one(&query, arguments, |row| row.maybe::<JsonB>(1)))?;
     serde_json::from_value(value.flatten().map_or(Value::Null, |json| json.0)).map_err(|error| {
-        Report::new(
-            Code::ERRCODE_INTERNAL_ERROR,
-            "unexpected result of a catalog query",
-        )
-        .detail(format!("The result could not be read: {error}."))
+        report!(ERRCODE_INTERNAL_ERROR, "unexpected result of a catalog query")
+            .detail(format!("The result could not be read: {error}."))
     })
 }
 

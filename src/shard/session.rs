@@ -7,12 +7,11 @@ use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 
 use pg_ha_model::sql::{quote_identifier, quote_literal};
-use pgrx::PgSqlErrorCode as Code;
 use pgrx::pg_sys::{self, NodeTag, Oid};
 
 use super::citus;
 use crate::group::sharded;
-use crate::pg::error::{Report, SqlResult, or_raise};
+use crate::pg::error::{SqlResult, or_raise};
 use crate::pg::utility::{AfterStep, Statement, as_extension_owner};
 use crate::pg::{bgworker, held_locks, relation, server, session, spi, xact};
 
@@ -105,10 +104,7 @@ fn before_statement(copied: Option<Oid>) -> SqlResult<()> {
         None => None,
     };
     if let Some(table) = copied.as_ref().filter(|table| table.has_lost_shards) {
-        return Err(Report::new(
-            Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-            format!("table {} has lost shards", table.name),
-        )
+        return Err(report!(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE, "table {} has lost shards", table.name)
         .detail("Their group was removed by force, so the copy would lack their rows.")
         .hint("Restore the whole cluster, or drop the table. The other shards can still be queried by their keys."));
     }

@@ -10,12 +10,10 @@ use std::sync::atomic::Ordering::{Acquire, Relaxed};
 use pg_ha_model::PgTimestamp;
 use pg_ha_model::report::Faults;
 use pg_ha_replication::conflict::clock_floor::lead;
-use pgrx::PgSqlErrorCode as Code;
 
 use crate::group::slot_sync::state;
 use crate::guc;
 use crate::node::wrong_clock;
-use crate::pg::error::Report;
 use crate::pg::slot::logical;
 use crate::pg::{self, server, wal};
 use crate::shmem::{self, Status, fence, holdback, layout, table_stats, tablesync};
@@ -462,15 +460,15 @@ fn silence_text(entry: &layout::Subscription, provider: &str) -> Option<String> 
     let pause = entry.stream_pause().filter(|_| entry.status() != Status::Failed);
     let seconds = pause?.as_secs();
     let report = if entry.is_silent() {
-        Report::new(Code::ERRCODE_CONNECTION_FAILURE, "provider does not answer")
+        report!(ERRCODE_CONNECTION_FAILURE, "provider does not answer")
             .detail(format!(
                 "Nothing has arrived from the group of node \"{provider}\" for {seconds} s."
             ))
             .hint("Check its primary, and the network in both directions.")
     } else {
-        Report::new(
-            Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-            "provider's walsender sends nothing",
+        report!(
+            ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+            "provider's walsender sends nothing"
         )
         .detail(format!(
             "The provider answers, but its stream has brought nothing for {seconds} s."

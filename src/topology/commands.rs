@@ -6,12 +6,11 @@ pub(crate) mod restart;
 use std::time::Duration;
 
 use pgrx::datum::TimestampWithTimeZone;
-use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 use serde_json::Value;
 
 use crate::group::{membership, retirement};
 use crate::node::recover_identity;
-use crate::pg::error::{Report, SqlResult};
+use crate::pg::error::SqlResult;
 use crate::pg::{latch, server};
 use crate::router::session;
 use crate::shmem::mailbox::request::{self, FROM_PEER, LOCAL_TIMEOUT, QUORUM_TIMEOUT, Request, unreadable};
@@ -42,9 +41,9 @@ fn reject_if_stale() -> SqlResult<()> {
     let Some(why) = membership::load()?.and_then(|own| own.left_behind) else {
         return Ok(());
     };
-    Err(Report::new(
-        Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-        "cannot change the primary from this member",
+    Err(report!(
+        ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+        "cannot change the primary from this member"
     )
     .detail(crate::pg::error::sentence(&why))
     .hint("Connect to the new primary. See ha.doctor() here for how to take this member back."))
@@ -57,9 +56,9 @@ pub(crate) fn promote(node_name: Option<String>, force: bool) -> SqlResult<Strin
         // A forced promotion always applies to this server.
         None if force => None,
         None => Some(guc::node_name().ok_or_else(|| {
-            Report::new(
-                Code::ERRCODE_NULL_VALUE_NOT_ALLOWED,
-                "could not determine which node to promote",
+            report!(
+                ERRCODE_NULL_VALUE_NOT_ALLOWED,
+                "could not determine which node to promote"
             )
             .detail("No name was given, and ha.node_name is not set on this server.")
             .hint("Name a standby: SELECT ha.promote('<name>').")
@@ -127,9 +126,9 @@ pub(crate) fn check_setting(name: &str, value: &str) -> SqlResult<()> {
         crate::group::sharded::reject("sync policy async")?;
     }
     if name == "failover_scope" && value == "region" && crate::group::sharded::is_member() {
-        return Err(Report::new(
-            Code::ERRCODE_FEATURE_NOT_SUPPORTED,
-            "cannot use failover_scope = region in a sharded cluster",
+        return Err(report!(
+            ERRCODE_FEATURE_NOT_SUPPORTED,
+            "cannot use failover_scope = region in a sharded cluster"
         )
         .detail("After a takeover by another region, its groups would have no common point in time.")
         .hint("Use sync_region = other, with a witness in a third region."));

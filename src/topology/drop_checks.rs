@@ -1,14 +1,13 @@
 //! Checks that run before a database is dropped, renamed, moved or copied, and before the extension is dropped.
 
 use pg_ha_model::text::count;
-use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 
 use super::standby_slots;
 use crate::logical::catalog::{subscription_names, subscriptions};
 use crate::node::catalog;
 use crate::node::identity::{self, Identity};
 use crate::node::local::local_node;
-use crate::pg::error::{Report, SqlResult, quoted_list};
+use crate::pg::error::{SqlResult, quoted_list};
 use crate::pg::server;
 use crate::shmem;
 
@@ -46,9 +45,9 @@ pub(crate) fn database(oid: u32) -> SqlResult<()> {
         "SELECT ha.node_drop({});",
         pgrx::spi::quote_literal(&identity.node_name)
     ));
-    Err(Report::new(
-        Code::ERRCODE_OBJECT_IN_USE,
-        format!("cannot drop database \"{name}\" because it is replicated"),
+    Err(report!(
+        ERRCODE_OBJECT_IN_USE,
+        "cannot drop database \"{name}\" because it is replicated"
     )
     .detail(format!(
         "It is node \"{}\" with {}{}{} and {} that other nodes read from.",
@@ -99,9 +98,9 @@ pub(crate) fn exclusive_use(oid: u32, command: ExclusiveCommand) -> SqlResult<()
          sets and conflict rules are kept.",
         pgrx::spi::quote_literal(&identity.node_name)
     );
-    Err(Report::new(
-        Code::ERRCODE_OBJECT_IN_USE,
-        format!("database \"{name}\" is a pg_ha node and cannot be {done}"),
+    Err(report!(
+        ERRCODE_OBJECT_IN_USE,
+        "database \"{name}\" is a pg_ha node and cannot be {done}"
     )
     .detail(format!(
         "The workers of node \"{}\" stay connected to it, and other nodes connect to it by name.",
@@ -121,9 +120,9 @@ pub(crate) fn exclusive_use(oid: u32, command: ExclusiveCommand) -> SqlResult<()
 /// Rejects DROP EXTENSION pg_ha while this database is a node or has subscriptions or pg_ha slots.
 pub(crate) fn extension() -> SqlResult<()> {
     let reject = |detail: String, hint: String| {
-        Err(Report::new(
-            Code::ERRCODE_DEPENDENT_OBJECTS_STILL_EXIST,
-            "cannot drop extension \"pg_ha\" because it is in use",
+        Err(report!(
+            ERRCODE_DEPENDENT_OBJECTS_STILL_EXIST,
+            "cannot drop extension \"pg_ha\" because it is in use"
         )
         .detail(detail)
         .hint(hint))

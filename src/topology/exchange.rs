@@ -4,7 +4,6 @@
 use std::collections::HashSet;
 
 use pg_ha_replication::protocol::codec::PROTOCOL;
-use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 use serde_json::Value;
 
 use crate::logical::catalog::subscriptions;
@@ -13,7 +12,7 @@ use crate::node::catalog::{self, Node};
 use crate::node::identity;
 use crate::node::local::{local_node, reject_in_recovery};
 use crate::node::peer::handshake::{FORMAT, Request, Response, WriterStatus, invalid, merge};
-use crate::pg::error::{Report, SqlResult};
+use crate::pg::error::SqlResult;
 use crate::pg::{server, xact};
 use crate::shmem;
 
@@ -21,9 +20,10 @@ use crate::shmem;
 pub(crate) fn node_exchange(request: Value) -> SqlResult<Value> {
     let request: Request = serde_json::from_value(request).map_err(|error| invalid("request", &error))?;
     if request.format != FORMAT {
-        return Err(Report::new(
-            Code::ERRCODE_FEATURE_NOT_SUPPORTED,
-            format!("node exchange format {} is not supported", request.format),
+        return Err(report!(
+            ERRCODE_FEATURE_NOT_SUPPORTED,
+            "node exchange format {} is not supported",
+            request.format
         )
         .detail(format!("This node supports format {FORMAT}."))
         .hint("Install the same version of pg_ha on both nodes."));
@@ -35,9 +35,9 @@ pub(crate) fn node_exchange(request: Value) -> SqlResult<Value> {
     if !request.nodes.is_empty() || !request.forget.is_empty() {
         reject_in_recovery("exchange nodes")?;
         let Some(local) = &local else {
-            return Err(Report::new(
-                Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-                "this database is not a node",
+            return Err(report!(
+                ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+                "this database is not a node"
             )
             .detail("Only a node can register other nodes.")
             .hint("Create it first: SELECT ha.node_create('<name>', '<dsn>')"));

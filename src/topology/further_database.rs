@@ -6,7 +6,6 @@ use std::sync::atomic::Ordering::Acquire;
 
 use pg_ha_join::checks;
 use pg_ha_model::uid;
-use pgrx::PgSqlErrorCode as Code;
 use serde_json::json;
 
 use super::node::NewNode;
@@ -18,7 +17,7 @@ use crate::node::identity::{self, Identity};
 use crate::node::peer::dsn_checks;
 use crate::node::state_dir::Lock;
 use crate::node::{capacity, group_members};
-use crate::pg::error::{Report, SqlResult, quoted_list};
+use crate::pg::error::{SqlResult, quoted_list};
 use crate::pg::slot::logical;
 use crate::pg::{random, server, spi, xact};
 use crate::shmem::databases::{self, Registration};
@@ -44,9 +43,9 @@ pub(super) fn require_first(what: &str) -> SqlResult<()> {
         return Ok(());
     };
     let first = first_database(&identity);
-    Err(Report::new(
-        Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-        format!("cannot {what} in this database"),
+    Err(report!(
+        ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+        "cannot {what} in this database"
     )
     .detail(format!(
         "A group's members are managed in its first database, \"{first}\". The others follow it."
@@ -61,7 +60,7 @@ pub(super) fn require_none(name: &str) -> SqlResult<()> {
         return Ok(());
     }
     let message = format!("node \"{name}\" still replicates other databases");
-    Err(Report::new(Code::ERRCODE_DEPENDENT_OBJECTS_STILL_EXIST, message)
+    Err(report!(ERRCODE_DEPENDENT_OBJECTS_STILL_EXIST, message)
         .detail(format!(
             "This is the server's first database, and must be the last to go. The others: {}.",
             quoted_list(further.iter().map(|database| database.name.as_str()))
@@ -102,7 +101,7 @@ fn require_room(streams: usize, workers: usize) -> SqlResult<()> {
         return Ok(());
     };
     let message = "this server has no room for another replicated database";
-    Err(Report::new(Code::ERRCODE_CONFIGURATION_LIMIT_EXCEEDED, message)
+    Err(report!(ERRCODE_CONFIGURATION_LIMIT_EXCEEDED, message)
         .detail(detail)
         .hint(hint))
 }
@@ -111,34 +110,27 @@ fn require_room(streams: usize, workers: usize) -> SqlResult<()> {
 pub(crate) fn check(identity: &Identity, name: &str) -> SqlResult<Vec<Node>> {
     let own = &identity.node_name;
     if name != own {
-        return Err(Report::new(
-            Code::ERRCODE_DUPLICATE_OBJECT,
-            format!("this server is already node \"{own}\""),
-        )
-        .detail(format!(
-            "The node is in database \"{}\". A server has one name in all of its databases.",
-            first_database(identity)
-        ))
-        .hint(format!(
-            "To replicate this database too, pass the name \"{own}\"."
-        )));
+        return Err(
+            report!(ERRCODE_DUPLICATE_OBJECT, "this server is already node \"{own}\"")
+                .detail(format!(
+                    "The node is in database \"{}\". A server has one name in all of its databases.",
+                    first_database(identity)
+                ))
+                .hint(format!(
+                    "To replicate this database too, pass the name \"{own}\"."
+                )),
+        );
     }
     let template = "SELECT FROM pg_database WHERE datname = current_database() AND datistemplate";
     if spi::read_one(template, &[], |_| Ok(()))?.is_some() {
-        return Err(Report::new(
-            Code::ERRCODE_WRONG_OBJECT_TYPE,
-            "cannot replicate a template database",
-        )
+        return Err(report!(ERRCODE_WRONG_OBJECT_TYPE, "cannot replicate a template database")
         .detail(
             "Workers stay connected to a replicated database, so CREATE DATABASE could no longer copy it.",
         )
         .hint("If it is no longer a template, set IS_TEMPLATE to false with ALTER DATABASE."));
     }
     if !catalog::all()?.is_empty() {
-        return Err(Report::new(
-            Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-            "this database is a copy of a replicated database",
-        )
+        return Err(report!(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE, "this database is a copy of a replicated database")
         .detail("It has the nodes of the original in ha.nodes, and may have its subscriptions.")
         .hint(
             "Create it from template0, and copy the contents with pg_dump. If it is the original, and the server has \
@@ -163,9 +155,9 @@ fn first_members(identity: &Identity) -> SqlResult<Vec<Node>> {
     let members = group_members::load(None)?.filter(|_| databases::first_oid().is_some());
     members.ok_or_else(|| {
         let first = first_database(identity);
-        Report::new(
-            Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-            "the server's node is not running",
+        report!(
+            ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+            "the server's node is not running"
         )
         .detail(format!(
             "The supervisor has not found node \"{}\" in database \"{first}\".",
@@ -181,7 +173,7 @@ fn require_same(argument: &str, given: Option<String>, own: Option<String>) -> S
         return Ok(());
     }
     let message = format!("argument \"{argument}\" differs from that of this server's node");
-    Err(Report::new(Code::ERRCODE_INVALID_PARAMETER_VALUE, message)
+    Err(report!(ERRCODE_INVALID_PARAMETER_VALUE, message)
         .detail(format!(
             "A server has one {argument} in all of its databases: {}.",
             own.as_deref().unwrap_or("NULL")
@@ -256,11 +248,7 @@ pub(super) fn remove(oid: u32) {
     if !shmem::wait_until(guc::connect_timeout(), || {
         entry.is_none_or(|entry| !entry.has_workers())
     }) {
-        Report::new(
-            Code::ERRCODE_WARNING,
-            "workers of the dropped node are still stopping",
-        )
-        .warn();
+        report!(ERRCODE_WARNING, "workers of the dropped node are still stopping").warn();
     }
 }
 

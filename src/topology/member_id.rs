@@ -5,14 +5,13 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use pg_ha_model::{Epoch, NodeId};
-use pgrx::PgSqlErrorCode as Code;
 
 use super::node::{ids_exhausted, name_in_use, require_room_and_name};
 use crate::logical::catalog::subscriptions;
 use crate::node::catalog::{self, Node};
 use crate::node::local::require_origin;
 use crate::node::peer::{find_primary, handshake};
-use crate::pg::error::{Report, SqlResult};
+use crate::pg::error::SqlResult;
 use crate::pg::libpq::InterruptMode;
 use crate::pg::spi;
 use crate::shmem::databases;
@@ -52,12 +51,11 @@ pub(super) fn choose(name: &str, elsewhere: &[Vec<Node>]) -> SqlResult<i32> {
     let own_group = require_origin()?.group_name;
     for node in databases::others().flat_map(|other| other.known_nodes()) {
         if node.node_name.as_str() == name && node.group_name.as_str() != own_group {
-            return Err(Report::new(
-                Code::ERRCODE_DUPLICATE_OBJECT,
-                format!("node name \"{name}\" is already in use"),
-            )
-            .detail("Another database of this server replicates with a node of that name.")
-            .hint("Pass another name."));
+            return Err(
+                report!(ERRCODE_DUPLICATE_OBJECT, "node name \"{name}\" is already in use")
+                    .detail("Another database of this server replicates with a node of that name.")
+                    .hint("Pass another name."),
+            );
         }
         taken.insert(node.node_id.cast_signed());
     }

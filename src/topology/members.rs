@@ -5,7 +5,6 @@ use std::sync::atomic::Ordering::Acquire;
 
 use pg_ha_model::NodeId;
 use pg_ha_model::group::{Entries, REPORTING};
-use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 use serde_json::{Value, json};
 
 use super::{awaited, commands, further_database, member_id, witness};
@@ -15,7 +14,7 @@ use crate::node::entries;
 use crate::node::events::{self, Severity};
 use crate::node::local::{local_node, reject_in_recovery, require_local_node};
 use crate::node::peer::connection::parse_dsn;
-use crate::pg::error::{Report, SqlResult, quoted_list, sentence};
+use crate::pg::error::{SqlResult, quoted_list, sentence};
 use crate::pg::{server, spi, xact};
 use crate::shmem::mailbox::request::{self, NewMember, QUORUM_TIMEOUT, Request};
 use crate::shmem::{self, fence};
@@ -176,9 +175,9 @@ fn announce_new_region(node: &Node) -> SqlResult<()> {
         return Ok(());
     }
     let name = &node.node_name;
-    Report::new(
-        Code::ERRCODE_SUCCESSFUL_COMPLETION,
-        format!("member \"{name}\" begins the new region \"{region}\""),
+    report!(
+        ERRCODE_SUCCESSFUL_COMPLETION,
+        "member \"{name}\" begins the new region \"{region}\""
     )
     .detail(format!("Regions of the other members: {}.", quoted_list(known)))
     .hint(format!(
@@ -218,19 +217,16 @@ fn check_lost_commits(node: &Node) -> SqlResult<()> {
         .last_error
         .filter(|error| error.ends_with(pg_ha_failover::member::AWAITS_REJOIN))
     {
-        return Err(Report::new(
-            Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-            format!("cannot drop node \"{name}\" because it alone has lost commits"),
-        )
+        return Err(report!(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE, "cannot drop node \"{name}\" because it alone has lost commits")
         .detail(sentence(&error))
         .hint(format!(
             "See ha.lost_commits there, and copy the rows that you need. Then run \"pg_ha rejoin {name}\", or stop its \
              server, and try again."
         )));
     }
-    Report::new(
-        Code::ERRCODE_WARNING,
-        format!("node \"{name}\" may have commits that the primary lacks"),
+    report!(
+        ERRCODE_WARNING,
+        "node \"{name}\" may have commits that the primary lacks"
     )
     .detail("A forced promotion has left it behind, and it has not rejoined since.")
     .hint("If you need those commits, keep its files. Adding that server to the group again discards them.")
@@ -247,9 +243,10 @@ pub(crate) fn set_member(node: &Node, option: &str) -> SqlResult<()> {
     if option == REPORTING && is_own() {
         // The controller of a group of one may not run yet.
         return match node.options[REPORTING].as_bool() {
-            Some(true) => Err(Report::new(
-                Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-                format!("cannot make \"{}\" a reporting standby", node.node_name),
+            Some(true) => Err(report!(
+                ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+                "cannot make \"{}\" a reporting standby",
+                node.node_name
             )
             .detail("It is the primary.")
             .hint("Switch over first.")),
@@ -320,7 +317,7 @@ pub(crate) fn repair_dsn(node: &Node) -> SqlResult<()> {
     let message = format!("DSN of node \"{name}\" was changed on this member");
     let details = json!({"node_name": name, "option": "dsn"});
     events::record("node_changed", Severity::Info, &message, details);
-    Report::new(Code::ERRCODE_SUCCESSFUL_COMPLETION, message)
+    report!(ERRCODE_SUCCESSFUL_COMPLETION, message)
         .detail(
             "The change reaches the other members and ha.nodes once the group has a quorum. A rollback does \
              not undo it.",

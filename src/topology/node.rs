@@ -2,7 +2,6 @@
 
 use pg_ha_model::NodeId;
 use pgrx::JsonB;
-use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 use serde_json::json;
 
 use super::{further_database, member_id, members, options, standby_slots, witness};
@@ -58,9 +57,9 @@ pub(crate) fn node_create(new: NewNode) -> SqlResult<i32> {
     require_configured(&name)?;
 
     if identity::is_pending() {
-        return Err(Report::new(
-            Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-            "local node was already created or dropped in this transaction",
+        return Err(report!(
+            ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+            "local node was already created or dropped in this transaction"
         )
         .detail("A server's identity can change only once per transaction.")
         .hint("Commit first."));
@@ -125,9 +124,9 @@ pub(crate) fn cluster_wake() -> SqlResult<i32> {
     require_updated_primary("wake multi-master")?;
     let local = require_local_node()?;
     if !schema_mode::is_automatic() {
-        return Err(Report::new(
-            Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-            "cannot wake multi-master in schema mode manual",
+        return Err(report!(
+            ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+            "cannot wake multi-master in schema mode manual"
         )
         .detail("In this mode you choose the tables and sequences yourself.")
         .hint("Run ha.set_schema_mode('automatic')."));
@@ -165,10 +164,7 @@ pub(crate) fn cluster_create(name: String, dsn: String, region: Option<String>) 
 fn require_new_group(name: &str) -> SqlResult<()> {
     match catalog::all()?.into_iter().find(|node| node.group_name == name) {
         None => Ok(()),
-        Some(member) => Err(Report::new(
-            Code::ERRCODE_DUPLICATE_OBJECT,
-            format!("group \"{name}\" already exists"),
-        )
+        Some(member) => Err(report!(ERRCODE_DUPLICATE_OBJECT, "group \"{name}\" already exists")
         .detail(format!("Node \"{}\" is a member of it.", member.node_name))
         .hint("Pass another group_name. To add a standby to that group, run ha.standby_create() on its primary.")),
     }
@@ -177,9 +173,9 @@ fn require_new_group(name: &str) -> SqlResult<()> {
 /// Checks the name and the database against `ha.node_name` and `ha.database`, if those are set.
 fn require_configured(name: &str) -> SqlResult<()> {
     if let Some(configured) = guc::node_name().filter(|configured| configured != name) {
-        return Err(Report::new(
-            Code::ERRCODE_INVALID_PARAMETER_VALUE,
-            format!("this server is configured to be node \"{configured}\""),
+        return Err(report!(
+            ERRCODE_INVALID_PARAMETER_VALUE,
+            "this server is configured to be node \"{configured}\""
         )
         .detail(format!(
             "ha.node_name is \"{configured}\", the name given is \"{name}\"."
@@ -188,10 +184,7 @@ fn require_configured(name: &str) -> SqlResult<()> {
     }
     let database = server::database_name(server::database_oid()).unwrap_or_default();
     if let Some(configured) = guc::database().filter(|configured| *configured != database) {
-        return Err(Report::new(
-            Code::ERRCODE_INVALID_PARAMETER_VALUE,
-            format!("this server is configured to replicate database \"{configured}\""),
-        )
+        return Err(report!(ERRCODE_INVALID_PARAMETER_VALUE, "this server is configured to replicate database \"{configured}\"")
         .detail(format!(
             "ha.database is \"{configured}\", this is database \"{database}\"."
         ))
@@ -207,10 +200,7 @@ fn require_no_node() -> SqlResult<()> {
         return Ok(());
     };
     if identity.system_identifier != server::system_identifier().to_string() {
-        return Err(Report::new(
-            Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-            "state directory belongs to another server",
-        )
+        return Err(report!(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE, "state directory belongs to another server")
         .detail(format!(
             "It contains the identity of node \"{}\" with system identifier {}.",
             identity.node_name, identity.system_identifier
@@ -218,9 +208,10 @@ fn require_no_node() -> SqlResult<()> {
         .hint("Give each server its own ha.state_directory, or remove this directory if no other server uses it."));
     }
     if further_database::server_identity()?.is_some() {
-        return Err(Report::new(
-            Code::ERRCODE_DUPLICATE_OBJECT,
-            format!("this server is already node \"{}\"", identity.node_name),
+        return Err(report!(
+            ERRCODE_DUPLICATE_OBJECT,
+            "this server is already node \"{}\"",
+            identity.node_name
         )
         .detail("Another session has just created it, in another database.")
         .hint("To replicate this database too, call the function again."));
@@ -232,9 +223,10 @@ fn require_not_node(identity: Option<&Identity>) -> SqlResult<()> {
     let Some(node) = catalog::local(identity)? else {
         return Ok(());
     };
-    Err(Report::new(
-        Code::ERRCODE_DUPLICATE_OBJECT,
-        format!("this database is already node \"{}\"", node.node_name),
+    Err(report!(
+        ERRCODE_DUPLICATE_OBJECT,
+        "this database is already node \"{}\"",
+        node.node_name
     )
     .detail(format!("Its id is {}.", node.node_id))
     .hint("Drop that node first with ha.node_drop()."))
@@ -243,25 +235,20 @@ fn require_not_node(identity: Option<&Identity>) -> SqlResult<()> {
 /// Fails if no node can be added, or the name is in use.
 pub(super) fn require_room_and_name(known: &[Node], name: &str) -> SqlResult<()> {
     if known.len() >= usize::try_from(guc::max_nodes()).unwrap_or_default() {
-        return Err(
-            Report::new(Code::ERRCODE_PROGRAM_LIMIT_EXCEEDED, "too many nodes")
-                .detail(format!(
-                    "The number of known nodes is {}, and ha.max_nodes is {}.",
-                    known.len(),
-                    guc::max_nodes()
-                ))
-                .hint("Raise ha.max_nodes in postgresql.conf and restart the server."),
-        );
+        return Err(report!(ERRCODE_PROGRAM_LIMIT_EXCEEDED, "too many nodes")
+            .detail(format!(
+                "The number of known nodes is {}, and ha.max_nodes is {}.",
+                known.len(),
+                guc::max_nodes()
+            ))
+            .hint("Raise ha.max_nodes in postgresql.conf and restart the server."));
     }
     let named = known.iter().find(|node| node.node_name == name);
     named.map_or(Ok(()), |node| Err(name_in_use(node)))
 }
 
 pub(super) fn name_in_use(node: &Node) -> Report {
-    Report::new(
-        Code::ERRCODE_DUPLICATE_OBJECT,
-        format!("node name \"{}\" is already in use", node.node_name),
-    )
+    report!(ERRCODE_DUPLICATE_OBJECT, "node name \"{}\" is already in use", node.node_name)
     .detail(format!("It belongs to the node with id {}.", node.node_id))
     .hint(match node.kind.as_str() {
         "former" => "Pass another name. That node created a group, and only a standby of that group can take its place.",
@@ -273,7 +260,7 @@ pub(super) fn name_in_use(node: &Node) -> Report {
 }
 
 pub(super) fn ids_exhausted() -> Report {
-    Report::new(Code::ERRCODE_PROGRAM_LIMIT_EXCEEDED, "all node ids are in use")
+    report!(ERRCODE_PROGRAM_LIMIT_EXCEEDED, "all node ids are in use")
 }
 
 /// The requested id for the first node of a group, or a free one. Fails if the name or the id is in use.
@@ -284,12 +271,11 @@ fn choose_id(name: &str, wanted: Option<i32>) -> SqlResult<i32> {
     if let Some(id) = wanted {
         return match taken(id) {
             None => Ok(id),
-            Some(node) => Err(Report::new(
-                Code::ERRCODE_DUPLICATE_OBJECT,
-                format!("node id {id} is already in use"),
-            )
-            .detail(format!("It is the id of node \"{}\".", node.node_name))
-            .hint("Pass another node_id, or omit it to have an id chosen automatically.")),
+            Some(node) => Err(
+                report!(ERRCODE_DUPLICATE_OBJECT, "node id {id} is already in use")
+                    .detail(format!("It is the id of node \"{}\".", node.node_name))
+                    .hint("Pass another node_id, or omit it to have an id chosen automatically."),
+            ),
         };
     }
     let suggested = NodeId::suggested_by(name).map(|id| i32::from(id.get()));
@@ -312,11 +298,8 @@ pub(crate) fn node_drop(name: String, if_exists: bool) -> SqlResult<bool> {
         if drop_stale_identity(&name)? {
             return Ok(true);
         }
-        let report = Report::new(
-            Code::ERRCODE_UNDEFINED_OBJECT,
-            format!("node \"{name}\" does not exist"),
-        )
-        .detail("No node of that name is known in this database.");
+        let report = report!(ERRCODE_UNDEFINED_OBJECT, "node \"{name}\" does not exist")
+            .detail("No node of that name is known in this database.");
         if if_exists {
             report.notice();
             return Ok(false);
@@ -328,17 +311,17 @@ pub(crate) fn node_drop(name: String, if_exists: bool) -> SqlResult<bool> {
 
 fn drop_local(name: String) -> SqlResult<bool> {
     if crate::group::sharded::is_member() {
-        return Err(Report::new(
-            Code::ERRCODE_OBJECT_IN_USE,
-            "cannot drop the local node of a sharded cluster",
+        return Err(report!(
+            ERRCODE_OBJECT_IN_USE,
+            "cannot drop the local node of a sharded cluster"
         )
         .detail("The other groups know this one by it.")
         .hint("Remove a shard group with \"pg_ha shard remove\" first."));
     }
     if identity::is_pending() {
-        return Err(Report::new(
-            Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-            "cannot drop the local node in the transaction that created it",
+        return Err(report!(
+            ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+            "cannot drop the local node in the transaction that created it"
         )
         .detail("A server's identity can change only once per transaction.")
         .hint("Commit or roll back first."));
@@ -375,11 +358,7 @@ fn drop_local(name: String) -> SqlResult<bool> {
         if let Some(_no_other_change) = further_lock {
             further_database::remove(oid);
         } else if !shmem::stop_all(guc::connect_timeout()) {
-            Report::new(
-                Code::ERRCODE_WARNING,
-                "workers of the dropped node are still stopping",
-            )
-            .warn();
+            report!(ERRCODE_WARNING, "workers of the dropped node are still stopping").warn();
         }
     });
     Ok(true)
@@ -393,10 +372,7 @@ fn require_no_members(own: &Node) -> SqlResult<()> {
         .filter(|node| node.kind != "former")
         .collect();
     if let Some(first) = members.first() {
-        return Err(Report::new(
-            Code::ERRCODE_DEPENDENT_OBJECTS_STILL_EXIST,
-            format!("group of node \"{name}\" still has other members"),
-        )
+        return Err(report!(ERRCODE_DEPENDENT_OBJECTS_STILL_EXIST, "group of node \"{name}\" still has other members")
         .detail(format!(
             "Members of its group: {}.",
             quoted_list(members.iter().map(|node| node.node_name.as_str()))
@@ -412,9 +388,9 @@ fn require_no_members(own: &Node) -> SqlResult<()> {
 fn require_no_streams(name: &str) -> SqlResult<()> {
     let subscriptions = subscriptions::all()?;
     if let Some(first) = subscriptions.first() {
-        return Err(Report::new(
-            Code::ERRCODE_DEPENDENT_OBJECTS_STILL_EXIST,
-            format!("node \"{name}\" still has subscriptions"),
+        return Err(report!(
+            ERRCODE_DEPENDENT_OBJECTS_STILL_EXIST,
+            "node \"{name}\" still has subscriptions"
         )
         .detail(format!(
             "Subscriptions: {}.",
@@ -442,7 +418,7 @@ fn require_no_slots(message: &str, slots: Vec<String>) -> SqlResult<()> {
     let Some(first) = slots.first() else {
         return Ok(());
     };
-    Err(Report::new(Code::ERRCODE_DEPENDENT_OBJECTS_STILL_EXIST, message)
+    Err(report!(ERRCODE_DEPENDENT_OBJECTS_STILL_EXIST, message)
         .detail(format!(
             "Their replication slots: {}.",
             quoted_list(slots.iter().map(String::as_str))
@@ -475,9 +451,9 @@ fn drop_other(node: &Node) -> SqlResult<bool> {
         .into_iter()
         .find(|subscription| subscription.provider_node_id == node.node_id)
     {
-        return Err(Report::new(
-            Code::ERRCODE_DEPENDENT_OBJECTS_STILL_EXIST,
-            format!("node \"{name}\" is the provider of a subscription"),
+        return Err(report!(
+            ERRCODE_DEPENDENT_OBJECTS_STILL_EXIST,
+            "node \"{name}\" is the provider of a subscription"
         )
         .detail(format!("Subscription: \"{}\".", subscription.name))
         .hint(format!(
@@ -536,12 +512,9 @@ pub(crate) fn node_set(name: String, option: String, value: Option<String>) -> S
     }
     let local = require_local_node()?;
     let mut node = catalog::by_name(&name)?.ok_or_else(|| {
-        Report::new(
-            Code::ERRCODE_UNDEFINED_OBJECT,
-            format!("node \"{name}\" does not exist"),
-        )
-        .detail("No node of that name is known in this database.")
-        .hint("See ha.nodes for the known nodes.")
+        report!(ERRCODE_UNDEFINED_OBJECT, "node \"{name}\" does not exist")
+            .detail("No node of that name is known in this database.")
+            .hint("See ha.nodes for the known nodes.")
     })?;
     // Only the DSN differs between databases.
     if node.group_name == local.group_name && (option != "dsn" || node.kind == "witness") {
@@ -577,10 +550,7 @@ pub(crate) fn node_set(name: String, option: String, value: Option<String>) -> S
             }
         }
         _ => {
-            return Err(Report::new(
-                Code::ERRCODE_INVALID_PARAMETER_VALUE,
-                format!("unrecognized node option \"{option}\""),
-            )
+            return Err(report!(ERRCODE_INVALID_PARAMETER_VALUE, "unrecognized node option \"{option}\"")
             .detail(format!("Node \"{name}\" was not changed."))
             .hint("Valid options are dsn, region, priority, nofailover, nosync, noloadbalance, reporting and weight."));
         }
@@ -646,9 +616,10 @@ fn require_dsn_reaches(dsn: &str, node: &Node) -> SqlResult<()> {
     let response = peer_handshake::ask(&mut peer, &peer_handshake::Request::default())?;
     match response.node {
         Some(found) if found.node_uid == node.node_uid => Ok(()),
-        found => Err(Report::new(
-            Code::ERRCODE_INVALID_PARAMETER_VALUE,
-            format!("DSN does not point to node \"{}\"", node.node_name),
+        found => Err(report!(
+            ERRCODE_INVALID_PARAMETER_VALUE,
+            "DSN does not point to node \"{}\"",
+            node.node_name
         )
         .detail(match found {
             Some(found) => format!("{} is node \"{}\".", peer.name(), found.node_name),

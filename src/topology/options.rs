@@ -2,15 +2,14 @@
 
 use pg_ha_model::NodeId;
 use pg_ha_model::node::validate_node_name;
-use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 
-use crate::pg::error::{Report, SqlResult};
+use crate::pg::error::SqlResult;
 use crate::shmem::layout::MAX_REGION_BYTES;
 
 /// Validates the name of a node or a group.
 pub(crate) fn node_name(name: &str) -> SqlResult<()> {
     validate_node_name(name).map_err(|error| {
-        Report::new(Code::ERRCODE_INVALID_NAME, format!("invalid node name: {error}"))
+        report!(ERRCODE_INVALID_NAME, "invalid node name: {error}")
             .detail(format!("The name given is {name:?}."))
             .hint("Use letters, digits and underscores.")
     })
@@ -21,7 +20,7 @@ pub(crate) fn region(value: Option<String>) -> SqlResult<Option<String>> {
     match value.as_ref().map_or(0, String::len) {
         ..=MAX_REGION_BYTES => Ok(value),
         length => Err(
-            Report::new(Code::ERRCODE_INVALID_PARAMETER_VALUE, "region name is too long")
+            report!(ERRCODE_INVALID_PARAMETER_VALUE, "region name is too long")
                 .detail(format!(
                     "It has {length} bytes, and the limit is {MAX_REGION_BYTES}."
                 ))
@@ -35,13 +34,11 @@ pub(crate) fn node_id(value: i32) -> SqlResult<i32> {
     let id = u32::try_from(value).ok().and_then(|id| NodeId::new(id).ok());
     match id {
         Some(id) => Ok(i32::from(id.get())),
-        None => Err(Report::new(
-            Code::ERRCODE_INVALID_PARAMETER_VALUE,
-            format!(
-                "node_id must be between {} and {}",
-                NodeId::MIN.get(),
-                NodeId::MAX.get()
-            ),
+        None => Err(report!(
+            ERRCODE_INVALID_PARAMETER_VALUE,
+            "node_id must be between {} and {}",
+            NodeId::MIN.get(),
+            NodeId::MAX.get()
         )
         .detail(format!("The number given is {value}."))
         .hint("Pass another number, or omit the argument to have an id chosen automatically.")),
@@ -54,10 +51,7 @@ pub(crate) fn priority(value: i32) -> SqlResult<u32> {
         .ok()
         .filter(|priority| *priority <= 1000)
         .ok_or_else(|| {
-            Report::new(
-                Code::ERRCODE_INVALID_PARAMETER_VALUE,
-                "priority must be between 0 and 1000",
-            )
+            report!(ERRCODE_INVALID_PARAMETER_VALUE, "priority must be between 0 and 1000")
             .detail(format!("The number given is {value}."))
             .hint("A member with priority 0 is never promoted. Among the others, the highest priority is preferred.")
         })
@@ -68,9 +62,9 @@ pub(super) fn parse_boolean(option: &str, text: &str) -> SqlResult<bool> {
     match text.trim() {
         "on" | "true" | "yes" | "1" | "t" => Ok(true),
         "off" | "false" | "no" | "0" | "f" => Ok(false),
-        _ => Err(Report::new(
-            Code::ERRCODE_INVALID_PARAMETER_VALUE,
-            format!("invalid value for option \"{option}\": \"{text}\""),
+        _ => Err(report!(
+            ERRCODE_INVALID_PARAMETER_VALUE,
+            "invalid value for option \"{option}\": \"{text}\""
         )
         .detail("The node was not changed.")
         .hint("Use \"on\" or \"off\".")),
@@ -88,9 +82,9 @@ pub(crate) fn parse_weight(text: &str) -> SqlResult<u32> {
         .ok()
         .filter(|weight| *weight <= 1000)
         .ok_or_else(|| {
-            Report::new(
-                Code::ERRCODE_INVALID_PARAMETER_VALUE,
-                "weight must be between 0 and 1000",
+            report!(
+                ERRCODE_INVALID_PARAMETER_VALUE,
+                "weight must be between 0 and 1000"
             )
             .detail(format!("The value given is \"{text}\"."))
             .hint(

@@ -1,7 +1,5 @@
 //! Validation of a witness's server, when the witness is registered and when its DSN changes.
 
-use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
-
 use crate::node::catalog::Node;
 use crate::node::peer::connection::{Peer, Purpose};
 use crate::node::peer::dsn_checks::require_role;
@@ -18,7 +16,7 @@ struct ServerInfo {
 }
 
 fn unsuitable_server(message: &str, found: String, hint: impl Into<String>) -> Report {
-    Report::new(Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE, message)
+    report!(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE, message)
         .detail(found)
         .hint(hint)
 }
@@ -82,9 +80,10 @@ pub(crate) fn require_dsn_reaches(witness: &Node, dsn: &str) -> SqlResult<()> {
     if found.system_identifier == witness.system_identifier {
         return Ok(());
     }
-    Err(Report::new(
-        Code::ERRCODE_INVALID_PARAMETER_VALUE,
-        format!("DSN does not point to witness \"{}\"", witness.node_name),
+    Err(report!(
+        ERRCODE_INVALID_PARAMETER_VALUE,
+        "DSN does not point to witness \"{}\"",
+        witness.node_name
     )
     .detail(format!(
         "{} has system identifier {}, the witness has {}.",

@@ -8,7 +8,6 @@ use pg_ha_config::access::admission::Login;
 use pg_ha_config::access::{ENTRY, Network, Rule, file, rules};
 use pg_ha_model::Conninfo;
 use pg_ha_model::group::Entries;
-use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 
 use super::{databases, has_tls, invalid, own_lines, read_file, stored};
 use crate::group::document::survey::{self, Proposal};
@@ -91,9 +90,7 @@ fn node_logins(dsn: &Conninfo, databases: &[String], hosts: &mut Hosts) -> SqlRe
     let Some(role) = dsn.get("user") else {
         return Ok(Vec::new());
     };
-    let sessions = spi::read(SESSIONS, &[role.into()], |row| {
-        Ok((row.get::<String>(1)?, row.get::<bool>(2)?))
-    })?;
+    let sessions = spi::read(SESSIONS, &[role.into()], columns!(String, bool))?;
     let named = dsn
         .get("hostaddr")
         .or(dsn.get("host"))
@@ -163,9 +160,9 @@ fn caller_login(hosts: &mut Hosts) -> SqlResult<Option<Login>> {
 
 fn cut_off(whom: &str, login: &Login) -> Report {
     let database = login.database.as_deref().unwrap_or("replication");
-    Report::new(
-        Code::ERRCODE_INVALID_PARAMETER_VALUE,
-        format!("the access rules would cut {whom} off"),
+    report!(
+        ERRCODE_INVALID_PARAMETER_VALUE,
+        "the access rules would cut {whom} off"
     )
     .detail(format!(
         "Role \"{}\" might no longer be admitted to \"{database}\" from {}. Nothing was changed.",
@@ -246,9 +243,9 @@ fn check_syntax(text: &str, new: &[Rule]) -> Result<(), Refusal> {
             report: invalid(error.message),
         });
     }
-    let report = Report::new(
-        Code::ERRCODE_CONFIG_FILE_ERROR,
-        "this server would not load its pg_hba.conf",
+    let report = report!(
+        ERRCODE_CONFIG_FILE_ERROR,
+        "this server would not load its pg_hba.conf"
     )
     .detail(sentence(&error.message))
     .hint("Correct the file; pg_hba_file_rules shows the line. Nothing was changed.");
@@ -257,7 +254,7 @@ fn check_syntax(text: &str, new: &[Rule]) -> Result<(), Refusal> {
 
 pub(crate) fn run(new: &[Rule]) -> Result<(), Refusal> {
     if let Err(error) = Entries::of([(ENTRY.to_owned(), rules::text(new))]) {
-        let report = Report::new(Code::ERRCODE_PROGRAM_LIMIT_EXCEEDED, "too many access rules")
+        let report = report!(ERRCODE_PROGRAM_LIMIT_EXCEEDED, "too many access rules")
             .detail(sentence(&error.to_string()))
             .hint("Put several databases or roles into one rule, or name a group of roles.");
         return Err(report.into());

@@ -3,14 +3,13 @@
 use pg_ha_consensus::{Bootstrap, bootstrap};
 use pg_ha_model::group::{GroupState, Member, MemberId, MemberKind, PrimaryState, RaftRole};
 use pg_ha_model::{NodeId, PgTimestamp};
-use pgrx::PgSqlErrorCode;
 
 use super::raft::{self, RaftError};
 use super::{Controller, LocalMember};
 use crate::group::membership::{self, Membership};
 use crate::node::identity::{self, Identity};
 use crate::node::state_dir;
-use crate::pg::error::{Report, SqlResult};
+use crate::pg::error::SqlResult;
 use crate::pg::{random, server};
 
 impl Controller {
@@ -84,12 +83,8 @@ impl Controller {
         params: Bootstrap,
     ) -> SqlResult<Option<LocalMember>> {
         let me = params.member.id;
-        let mut state = bootstrap(params).map_err(|error| {
-            Report::new(
-                PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-                error.to_string(),
-            )
-        })?;
+        let mut state = bootstrap(params)
+            .map_err(|error| report!(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE, error.to_string()))?;
         state.entries = crate::node::entries::recovered();
         raft::bootstrap_log(&state).map_err(state_dir::Error::into_brief_report)?;
         membership::save(&membership).map_err(state_dir::Error::into_brief_report)?;

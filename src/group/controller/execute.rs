@@ -25,7 +25,7 @@ use crate::group::restart::{self, systemd};
 use crate::group::{recovery_settings, settings};
 use crate::guc;
 use crate::node::events::{self, Severity};
-use crate::pg::error::{Report, SqlResult};
+use crate::pg::error::SqlResult;
 use crate::pg::{server, wal};
 use crate::shmem::fence::{self, ClosedReason};
 use crate::shmem::{self};
@@ -228,9 +228,10 @@ impl Controller {
     /// How this server copies and streams from a member.
     fn source(&self, node: NodeId) -> SqlResult<Source> {
         let unknown = || {
-            Report::new(
-                PgSqlErrorCode::ERRCODE_UNDEFINED_OBJECT,
-                format!("cannot follow node {}", self.names.of(node)),
+            report!(
+                ERRCODE_UNDEFINED_OBJECT,
+                "cannot follow node {}",
+                self.names.of(node)
             )
             .detail("Its connection string is unknown or invalid.")
         };
@@ -241,15 +242,14 @@ impl Controller {
 
     fn promote(&mut self, ticket: u64, timeline: Timeline) -> SqlResult<()> {
         let failed = |error: std::io::Error| {
-            Report::new(PgSqlErrorCode::ERRCODE_IO_ERROR, "could not promote this server")
-                .detail(error.to_string())
+            report!(ERRCODE_IO_ERROR, "could not promote this server").detail(error.to_string())
         };
         let current = wal::end().timeline;
         let last = wal::last_known_timeline(current);
         if last >= timeline {
-            return Err(Report::new(
-                PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-                format!("cannot promote this server to timeline {timeline}"),
+            return Err(report!(
+                ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+                "cannot promote this server to timeline {timeline}"
             )
             .detail(format!("Timeline {last} already exists on this server.")));
         }

@@ -300,10 +300,7 @@ fn create(copy: &SlotCopy, mapping: Option<Lsn>) -> Result<(), Cause> {
     let made = logical::make(&copy.slot, || {
         lacks_mappings = mapping.is_some_and(|lsn| !mappings::list().contains(&lsn));
         if lacks_mappings {
-            return Err(Report::new(
-                PgSqlErrorCode::ERRCODE_UNDEFINED_FILE,
-                "it lacks files",
-            ));
+            return Err(report!(ERRCODE_UNDEFINED_FILE, "it lacks files"));
         }
         provide_snapshot(copy)
     });
@@ -323,9 +320,9 @@ fn provide_snapshot(copy: &SlotCopy) -> SqlResult<()> {
     ) {
         (None, _) => Ok(()),
         (Some(lsn), Some(bytes)) => snapshots::write(lsn, bytes).map_err(Report::io),
-        (Some(_), None) => Err(Report::new(
-            PgSqlErrorCode::ERRCODE_UNDEFINED_FILE,
-            "its initial snapshot was removed",
+        (Some(_), None) => Err(report!(
+            ERRCODE_UNDEFINED_FILE,
+            "its initial snapshot was removed"
         )),
     }
 }

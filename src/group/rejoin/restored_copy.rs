@@ -10,7 +10,6 @@ use pg_ha_failover::slots::archive::Watermark;
 use pg_ha_model::Timeline;
 use pg_ha_model::group::Restored;
 use pg_ha_model::wal::SegmentName;
-use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 use serde::{Deserialize, Serialize};
 
 use super::pgdata::{self, BACKUP_FILES, CONTROL_FILE, DIRECTORIES, TABLESPACES, WAL};
@@ -21,7 +20,7 @@ use crate::group::restart::{self, BlockedShutdownSignals};
 use crate::group::settings;
 use crate::node::entries;
 use crate::node::state_dir::{self, read_json, write_json};
-use crate::pg::error::{Report, SqlResult};
+use crate::pg::error::SqlResult;
 use crate::pg::{disk, injection, server, wal};
 
 #[derive(Serialize, Deserialize)]
@@ -49,9 +48,9 @@ pub(super) fn has_abandoned_data() -> bool {
 /// Makes the next start install the copy.
 pub(crate) fn plan() -> SqlResult<()> {
     let copy = readiness().ok_or_else(|| {
-        Report::new(
-            Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-            "the restored copy has been removed",
+        report!(
+            ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+            "the restored copy has been removed"
         )
     })?;
     let installation = Installation {
@@ -91,9 +90,9 @@ pub(super) fn install_if_planned() -> SqlResult<()> {
     reset_state(copy)?;
     state_dir::remove(&journal_path())?;
     restart::exec_postmaster();
-    Err(Report::new(
-        Code::ERRCODE_SYSTEM_ERROR,
-        "pg_ha: could not restart the server after installing the restored copy",
+    Err(report!(
+        ERRCODE_SYSTEM_ERROR,
+        "pg_ha: could not restart the server after installing the restored copy"
     )
     .detail(io::Error::last_os_error().to_string())
     .hint("Start the server again."))

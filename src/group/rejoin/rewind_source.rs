@@ -10,9 +10,8 @@ use std::ffi::CStr;
 
 use pg_ha_failover::rejoin::shared_wal::OwnSegments;
 use pg_ha_model::group::WalEnd;
-use pgrx::{FromDatum, PgSqlErrorCode, pg_guard, pg_sys};
+use pgrx::{FromDatum, pg_guard, pg_sys};
 
-use crate::pg::error::Report;
 use crate::pg::text::Text;
 use crate::pg::{server, wal};
 
@@ -80,9 +79,9 @@ unsafe extern "C-unwind" fn next_needed(node: *mut pg_sys::PlanState) -> *mut pg
         .with_borrow(Clone::clone)
         .filter(|filter| filter.node == node)
     else {
-        Report::new(
-            PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
-            "cannot list the files for two rewinds at once in one session",
+        report!(
+            ERRCODE_FEATURE_NOT_SUPPORTED,
+            "cannot list the files for two rewinds at once in one session"
         )
         .raise();
     };

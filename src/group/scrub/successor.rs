@@ -3,12 +3,10 @@
 
 use std::time::Duration;
 
-use pgrx::PgSqlErrorCode as Code;
-
 use super::comparison;
 use crate::node::peer::connection::{Peer, Purpose};
 use crate::node::peer::exchange::Topic;
-use crate::pg::error::{Report, SqlResult};
+use crate::pg::error::SqlResult;
 use crate::pg::libpq::InterruptMode;
 use crate::pg::server;
 use crate::shmem::mailbox::request::{self, MemberInfo};
@@ -41,9 +39,9 @@ pub(crate) fn check(target: Option<&str>) -> SqlResult<()> {
         .filter(|member| target.is_none_or(|name| name == member.name))
     {
         if let Some((name, object)) = target.zip(missing_on(member)) {
-            return Err(Report::new(
-                Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-                format!("cannot switch over to \"{name}\""),
+            return Err(report!(
+                ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+                "cannot switch over to \"{name}\""
             )
             .detail(format!("It lacks pages of {object}, whose rows would be lost."))
             .hint(format!(

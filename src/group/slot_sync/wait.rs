@@ -6,7 +6,6 @@ use std::sync::atomic::Ordering::{AcqRel, Acquire};
 use std::time::{Duration, Instant};
 
 use pg_ha_failover::slots::registry;
-use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 use pgrx::pg_sys::{
     F_PG_COPY_LOGICAL_REPLICATION_SLOT_NAME_NAME as COPY,
     F_PG_COPY_LOGICAL_REPLICATION_SLOT_NAME_NAME_BOOL as COPY_AS,
@@ -16,7 +15,6 @@ use pgrx::pg_sys::{
 use pgrx::{pg_guard, pg_sys};
 
 use crate::node::entries;
-use crate::pg::error::Report;
 use crate::pg::slot::{self, logical};
 use crate::pg::{builtin, datum, latch, server};
 use crate::shmem;
@@ -61,9 +59,9 @@ fn require_recorded(name: &str) {
         return;
     }
     slot::drop_created(name);
-    Report::new(
-        Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-        format!("could not create replication slot \"{name}\""),
+    report!(
+        ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+        "could not create replication slot \"{name}\""
     )
     .detail(format!(
         "The group has not recorded it, so it would vanish in a failover. {NO_QUORUM}"
@@ -82,9 +80,9 @@ pub(crate) extern "C-unwind" fn after_create_command() {
 #[pg_guard]
 pub(crate) extern "C-unwind" fn after_drop() {
     if !await_registry() {
-        Report::new(
-            Code::ERRCODE_WARNING,
-            "the replication slot is dropped on this server only",
+        report!(
+            ERRCODE_WARNING,
+            "the replication slot is dropped on this server only"
         )
         .detail(format!("The group has not recorded that yet. {NO_QUORUM}"))
         .hint("If another member becomes the primary first, drop the slot there too.")

@@ -1,10 +1,8 @@
 //! The role of `pg_ha import`, as which the owners' checks and index functions run while their rows arrive.
 
-use pgrx::PgSqlErrorCode;
 use pgrx::pg_sys::NodeTag;
 
 use crate::node::catalog_access::IMPORT_ROLE;
-use crate::pg::error::Report;
 use crate::pg::session;
 use crate::pg::utility::{AfterStep, Statement};
 
@@ -17,9 +15,10 @@ pub(super) fn before_utility(statement: &mut Statement) -> Option<AfterStep> {
             NodeTag::T_VariableSetStmt | NodeTag::T_VariableShowStmt
         );
     if !is_harmless && session::is_current_user(IMPORT_ROLE) {
-        Report::new(
-            PgSqlErrorCode::ERRCODE_INSUFFICIENT_PRIVILEGE,
-            format!("cannot run {} in a function during an import", statement.tag()),
+        report!(
+            ERRCODE_INSUFFICIENT_PRIVILEGE,
+            "cannot run {} in a function during an import",
+            statement.tag()
         )
         .detail(format!("The function runs as role \"{IMPORT_ROLE}\"."))
         .hint("Change the function on the source, and run \"pg_ha import\" again.")

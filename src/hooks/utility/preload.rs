@@ -4,11 +4,9 @@
 use std::ffi::CStr;
 
 use pg_ha_model::parameter::needs::names_pg_ha;
-use pgrx::pg_sys::errcodes::PgSqlErrorCode;
 use pgrx::pg_sys::{self, VariableSetKind};
 
 use crate::group::membership;
-use crate::pg::error::Report;
 use crate::pg::utility::{self, AfterStep, Statement};
 use crate::pg::{config, datum};
 
@@ -18,9 +16,9 @@ pub(super) fn before_utility(statement: &mut Statement) -> Option<AfterStep> {
     let alter = statement.node::<pg_sys::AlterSystemStmt>()?;
     // SAFETY: the grammar gives the statement its SET statement.
     if unsafe { removes_library(&*alter.setstmt) } && !matches!(membership::load(), Ok(None)) {
-        Report::new(
-            PgSqlErrorCode::ERRCODE_INVALID_PARAMETER_VALUE,
-            "cannot remove pg_ha from \"shared_preload_libraries\" on a member of a group",
+        report!(
+            ERRCODE_INVALID_PARAMETER_VALUE,
+            "cannot remove pg_ha from \"shared_preload_libraries\" on a member of a group"
         )
         .detail("After its next start, this server could accept commits beside another primary.")
         .hint(

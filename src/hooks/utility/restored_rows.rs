@@ -4,12 +4,11 @@
 //! name, and lose the rows of all other tables.
 
 use pg_ha_model::sql::quote_literal;
-use pgrx::PgSqlErrorCode as Code;
 use pgrx::pg_sys::{self, AlterTableType as Command, Oid};
 
 use crate::logical::catalog::residency;
 use crate::node::release::has_catalog;
-use crate::pg::error::{Report, SqlResult, or_raise};
+use crate::pg::error::{SqlResult, or_raise};
 use crate::pg::utility::{AfterStep, Statement, find_table};
 use crate::pg::{restore, server, session};
 
@@ -66,9 +65,9 @@ unsafe fn restored_table(name: *const pg_sys::RangeVar) -> Option<Oid> {
 fn load(copy: &pg_sys::CopyStmt, table: Oid) -> SqlResult<u64> {
     let name = residency::quoted(table);
     let rows = restore::receive_rows(copy, table).ok_or_else(|| {
-        Report::new(
-            Code::ERRCODE_BAD_COPY_FILE_FORMAT,
-            format!("a row for table {name} has the wrong number of columns"),
+        report!(
+            ERRCODE_BAD_COPY_FILE_FORMAT,
+            "a row for table {name} has the wrong number of columns"
         )
     })?;
     let count = rows.len() as u64;

@@ -248,28 +248,28 @@ impl From<&ToastFetchError> for Report {
 
 impl From<NodeIdError> for Report {
     fn from(error: NodeIdError) -> Report {
-        Report::new(Code::ERRCODE_INTERNAL_ERROR, error.to_string())
+        report!(ERRCODE_INTERNAL_ERROR, error.to_string())
     }
 }
 
 /// A frame of the change stream could not be decoded.
 pub(crate) fn undecodable(error: &CodecError) -> Report {
-    Report::new(
-        Code::ERRCODE_PROTOCOL_VIOLATION,
-        format!("could not decode the change stream: {error}"),
+    report!(
+        ERRCODE_PROTOCOL_VIOLATION,
+        "could not decode the change stream: {error}"
     )
 }
 
 /// A message arrived where the protocol does not allow it.
 pub(crate) fn out_of_order(reason: &str) -> Report {
-    Report::new(
-        Code::ERRCODE_PROTOCOL_VIOLATION,
-        format!("change stream is out of order: {reason}"),
+    report!(
+        ERRCODE_PROTOCOL_VIOLATION,
+        "change stream is out of order: {reason}"
     )
 }
 
 fn rejection(message: String) -> Report {
-    Report::new(Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE, message)
+    report!(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE, message)
 }
 
 fn unknown_age(code: Code, table: &str) -> Report {

@@ -17,7 +17,6 @@ use crate::guc;
 use crate::logical::apply::history::{self, HistoryEntry, RowWriter};
 use crate::node::events::{self, Severity};
 use crate::pg::datum::to_server;
-use crate::pg::error::Report;
 use crate::pg::spi;
 use crate::shmem::layout::{self, Subscription, TableCounters};
 use crate::shmem::{self};
@@ -29,13 +28,10 @@ pub(super) fn copied_on_provider(shared: &Subscription, schema: &str, name: &str
     let what = format!("table {table} of subscription \"{subscription}\" was copied on the provider");
     let detail = "The copied rows, and the changes made during the copy, were not forwarded.";
     let hint = "Run ha.sub_resync_table() to copy them to this node.";
-    Report::new(
-        PgSqlErrorCode::ERRCODE_SUCCESSFUL_COMPLETION,
-        format!("pg_ha {what}"),
-    )
-    .detail(detail)
-    .hint(hint)
-    .log();
+    report!(ERRCODE_SUCCESSFUL_COMPLETION, "pg_ha {what}")
+        .detail(detail)
+        .hint(hint)
+        .log();
     events::record(
         "table_copied_on_provider",
         Severity::Warning,

@@ -19,7 +19,6 @@ use pg_ha_model::text::count;
 use pg_ha_model::{Lsn, NodeId, PgTimestamp};
 use pg_ha_replication::apply::quarantine::{QuarantineIndex, QuarantinedChange};
 use pg_ha_replication::protocol::codec::{Begin, Encoder, List, Logical, Message, Seen};
-use pgrx::prelude::*;
 
 use super::error::{ApplierError, ClassifiedError};
 use super::exec;
@@ -509,10 +508,7 @@ impl QuarantineState {
             self.subscription,
             count(batch.count, "change", "changes")
         );
-        let mut report = Report::new(
-            PgSqlErrorCode::ERRCODE_SUCCESSFUL_COMPLETION,
-            format!("pg_ha {what}"),
-        );
+        let mut report = report!(ERRCODE_SUCCESSFUL_COMPLETION, "pg_ha {what}");
         if let Some(detail) = batch.fault.as_ref().and_then(|fault| fault.detail.as_deref()) {
             report = report.detail(detail);
         }

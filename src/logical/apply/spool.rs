@@ -11,7 +11,6 @@ use std::time::Instant;
 
 use pg_ha_replication::apply::spool::{SpoolAction, SpoolFull, SpoolIndex, SpoolLimits, UnknownTransaction};
 use pg_ha_replication::protocol::codec::{CodecError, Decoder, Message, StreamCommit};
-use pgrx::PgSqlErrorCode;
 
 use super::dispatch::{Dispatcher, inserts};
 use super::early::Feeder;
@@ -430,13 +429,9 @@ fn ends(frame: &[u8]) -> Result<(Option<u64>, bool), CodecError> {
 }
 
 fn unknown(error: UnknownTransaction) -> Report {
-    Report::new(PgSqlErrorCode::ERRCODE_PROTOCOL_VIOLATION, error.to_string())
+    report!(ERRCODE_PROTOCOL_VIOLATION, error.to_string())
 }
 
 fn spool_full(full: SpoolFull) -> Report {
-    Report::new(
-        PgSqlErrorCode::ERRCODE_CONFIGURATION_LIMIT_EXCEEDED,
-        "spool is full",
-    )
-    .detail(sentence(&full.to_string()))
+    report!(ERRCODE_CONFIGURATION_LIMIT_EXCEEDED, "spool is full").detail(sentence(&full.to_string()))
 }

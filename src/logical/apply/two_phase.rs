@@ -12,7 +12,6 @@ use std::collections::HashSet;
 use pg_ha_model::PgTimestamp;
 use pg_ha_replication::apply::quarantine::ErrorClass;
 use pg_ha_replication::protocol::codec::{Begin, CommitPrepared, List, Message, Prepare, RollbackPrepared};
-use pgrx::PgSqlErrorCode;
 
 use super::dispatch::Dispatcher;
 use super::error::ApplierError;
@@ -147,10 +146,7 @@ impl Spool {
             }
             // It was committed before a restart.
             PreparedState::Nothing if apply.is_behind(&commit.begin) => Ok(()),
-            PreparedState::Nothing => Err(Report::new(
-                PgSqlErrorCode::ERRCODE_UNDEFINED_OBJECT,
-                format!("prepared transaction \"{local_gid}\" does not exist"),
-            )
+            PreparedState::Nothing => Err(report!(ERRCODE_UNDEFINED_OBJECT, "prepared transaction \"{local_gid}\" does not exist")
             .detail(format!(
                 "The provider has committed transaction {xid} (\"{}\"), but it was finished manually on this node.",
                 commit.gid

@@ -15,7 +15,6 @@ use pg_ha_replication::conflict::{
 };
 use pg_ha_replication::protocol::codec::{Decoder, Encoder, Message, Prior};
 use pg_ha_replication::subscription_options::RunAs;
-use pgrx::PgSqlErrorCode;
 
 use super::exec::table::RowChange;
 use super::exec::target::{RemoteColumn, RemoteTable, Target};
@@ -161,12 +160,7 @@ fn unpark_row(
     here: NodeId,
     origins: &mut OriginNodes,
 ) -> Result<bool, Report> {
-    let invalid_key = |reason: String| {
-        Report::new(
-            PgSqlErrorCode::ERRCODE_INTERNAL_ERROR,
-            format!("invalid key: {reason}"),
-        )
-    };
+    let invalid_key = |reason: String| report!(ERRCODE_INTERNAL_ERROR, "invalid key: {reason}");
     let mut frame = Encoder::new();
     frame.start_insert(
         0,

@@ -14,7 +14,6 @@ use std::sync::atomic::Ordering::{AcqRel, Acquire, Relaxed, Release};
 use pg_ha_model::{NodeId, PgTimestamp};
 use pg_ha_replication::conflict::types::VersionVector;
 use pg_ha_replication::protocol::codec::is_streamed;
-use pgrx::prelude::*;
 
 use super::chores::Chores;
 use super::delay::{self, Delay};
@@ -301,9 +300,9 @@ fn handle_message(
     message: &[u8],
 ) -> Result<(), Report> {
     let Some((head, payload)) = message.split_at_checked(HEADER) else {
-        return Err(Report::new(
-            PgSqlErrorCode::ERRCODE_INTERNAL_ERROR,
-            "message from the receiver is too short",
+        return Err(report!(
+            ERRCODE_INTERNAL_ERROR,
+            "message from the receiver is too short"
         ));
     };
     if head[0] != KIND_DATA {

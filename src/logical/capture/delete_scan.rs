@@ -9,7 +9,6 @@ use pgrx::{PgMemoryContexts, pg_guard};
 
 use super::trigger_filter;
 use crate::logical::conflict::row_versions::{self, IntegerKey};
-use crate::pg::error::Report;
 use crate::shmem::tombstone_hints;
 
 /// The state of a wrapped scan, in the query's memory.
@@ -139,11 +138,7 @@ unsafe fn deleted_version(
             row = pg_sys::ExecGetTriggerOldSlot(estate, result);
             let any = &raw mut pg_sys::SnapshotAnyData;
             if !pg_sys::table_tuple_fetch_row_version((*result).ri_RelationDesc, &raw mut next, any, row) {
-                Report::new(
-                    pgrx::PgSqlErrorCode::ERRCODE_INTERNAL_ERROR,
-                    "could not fetch a deleted row",
-                )
-                .raise();
+                report!(ERRCODE_INTERNAL_ERROR, "could not fetch a deleted row").raise();
             }
         }
     }

@@ -12,13 +12,12 @@ use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 
 use pg_ha_replication::conflict::Tombstone;
-use pgrx::{PgSqlErrorCode, pg_sys};
+use pgrx::pg_sys;
 
 use super::merge_trigger::newest_remote_tombstone;
 use crate::logical::apply::exec::lookup::{self, SavedKey};
 use crate::logical::conflict::row_versions;
 use crate::pg::datum;
-use crate::pg::error::Report;
 use crate::shmem::tombstone_hints;
 
 /// The last insert, which has yet to be rechecked.
@@ -117,10 +116,7 @@ pub(crate) fn check() {
     if tombstone_counts(last.root, last.table) != last.tombstone_counts {
         // SAFETY: in the transaction that registered the insert.
         if let Some(name) = unsafe { missed(&last) } {
-            Report::new(
-                PgSqlErrorCode::ERRCODE_T_R_SERIALIZATION_FAILURE,
-                format!("could not insert into table \"{name}\" due to concurrent delete on another node"),
-            )
+            report!(ERRCODE_T_R_SERIALIZATION_FAILURE, "could not insert into table \"{name}\" due to concurrent delete on another node")
             .detail(
                 "The table has merge columns, and a remote delete of the same key was applied during the insert.",
             )

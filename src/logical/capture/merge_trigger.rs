@@ -12,7 +12,7 @@ use pg_ha_model::{NodeId, PgTimestamp};
 use pg_ha_replication::conflict::types::Version;
 use pg_ha_replication::conflict::{MergeRule, Tombstone};
 use pg_ha_replication::protocol::codec::{PreImageKind, PreImageMessage};
-use pgrx::{PgSqlErrorCode, pg_guard, pg_sys};
+use pgrx::{pg_guard, pg_sys};
 
 use super::insert_recheck;
 use crate::logical::apply::exec::lookup;
@@ -64,9 +64,9 @@ unsafe extern "C-unwind" fn merge_columns_wrapper(call: pg_sys::FunctionCallInfo
 }
 
 fn misused(how: &str) -> ! {
-    Report::new(
-        PgSqlErrorCode::ERRCODE_E_R_I_E_TRIGGER_PROTOCOL_VIOLATED,
-        format!("function \"ha.merge_columns\" {how}"),
+    report!(
+        ERRCODE_E_R_I_E_TRIGGER_PROTOCOL_VIOLATED,
+        "function \"ha.merge_columns\" {how}"
     )
     .detail("It is the BEFORE INSERT OR UPDATE row trigger of tables with merge columns.")
     .hint("Use ha.column_set_merge(), which creates the trigger.")
@@ -130,9 +130,9 @@ unsafe fn reject_parked_key(relation: pg_sys::Relation, row: *mut pg_sys::TupleT
     if unsafe { parked_rows::is_parked((*relation).rd_id, row) } {
         // SAFETY: the relation is open; its name is nul-terminated.
         let name = unsafe { datum::identifier((*(*relation).rd_rel).relname.data.as_ptr()) };
-        Report::new(
-            PgSqlErrorCode::ERRCODE_UNIQUE_VIOLATION,
-            format!("duplicate key value conflicts with a parked row of table \"{name}\""),
+        report!(
+            ERRCODE_UNIQUE_VIOLATION,
+            "duplicate key value conflicts with a parked row of table \"{name}\""
         )
         .detail(
             "The row is parked in ha.waiting_rows because it conflicts with a newer row on another unique or \
@@ -333,9 +333,9 @@ unsafe fn log_pre_image(
     };
     let mut content = Vec::with_capacity(64);
     if let Err(error) = pre_image.write(&mut content) {
-        Report::new(
-            PgSqlErrorCode::ERRCODE_PROGRAM_LIMIT_EXCEEDED,
-            format!("could not encode pre-image for replication: {error}"),
+        report!(
+            ERRCODE_PROGRAM_LIMIT_EXCEEDED,
+            "could not encode pre-image for replication: {error}"
         )
         .raise();
     }

@@ -15,7 +15,7 @@ use std::collections::HashSet;
 use std::rc::Rc;
 
 use pg_ha_replication::conflict::RowVersion;
-use pgrx::{PgSqlErrorCode, pg_sys};
+use pgrx::pg_sys;
 
 use super::merge_trigger;
 use crate::guc;
@@ -213,12 +213,10 @@ impl Layout {
 
     fn too_many(&self, has_own_rows: bool) -> Report {
         let limit = guc::max_row_versions();
-        let report = Report::new(
-            PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-            format!(
-                "cannot rewrite table \"{}\" without losing row versions",
-                relation::label(self.table)
-            ),
+        let report = report!(
+            ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+            "cannot rewrite table \"{}\" without losing row versions",
+            relation::label(self.table)
         );
         if has_own_rows {
             report

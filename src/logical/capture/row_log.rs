@@ -9,12 +9,11 @@
 use std::cell::RefCell;
 use std::collections::HashSet;
 
-use pgrx::{PgSqlErrorCode, pg_sys};
+use pgrx::pg_sys;
 
 use crate::logical::apply::exec::relay;
 use crate::logical::catalog::row_identity;
 use crate::pg::datum::same_image;
-use crate::pg::error::Report;
 use crate::pg::{compat, relation};
 
 /// A table, and the places of the old and the new row.
@@ -142,9 +141,9 @@ unsafe fn is_current(relation: pg_sys::Relation, row: *mut pg_sys::TupleTableSlo
 unsafe fn refuse(table: pg_sys::Relation, why: &str) -> ! {
     // SAFETY: the relation is open.
     let name = relation::label(unsafe { (*table).rd_id });
-    Report::new(
-        PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
-        format!("cannot replicate this ON CONFLICT DO UPDATE on partition \"{name}\""),
+    report!(
+        ERRCODE_FEATURE_NOT_SUPPORTED,
+        "cannot replicate this ON CONFLICT DO UPDATE on partition \"{name}\""
     )
     .detail(format!("{why} The partitioned table has no primary key."))
     .hint("Use MERGE or UPDATE, add a primary key, or set REPLICA IDENTITY FULL on the partition.")

@@ -6,10 +6,9 @@
 
 use std::ffi::c_int;
 
-use pgrx::{PgSqlErrorCode, pg_guard, pg_sys};
+use pgrx::{pg_guard, pg_sys};
 
 use crate::logical::catalog::{membership, residency};
-use crate::pg::error::Report;
 use crate::pg::utility::members;
 use crate::pg::{compat, relation};
 
@@ -164,12 +163,10 @@ unsafe extern "C-unwind" fn check(row: *mut pg_sys::TupleTableSlot, table: pg_sy
     if bytes <= limit << 20 || membership::of(table).is_none() || residency::by_rule(table).is_local {
         return;
     }
-    Report::new(
-        PgSqlErrorCode::ERRCODE_PROGRAM_LIMIT_EXCEEDED,
-        format!(
-            "row of table \"{}\" is too large to replicate",
-            relation::label(table)
-        ),
+    report!(
+        ERRCODE_PROGRAM_LIMIT_EXCEEDED,
+        "row of table \"{}\" is too large to replicate",
+        relation::label(table)
     )
     .detail(format!(
         "Uncompressed, it has {} MB. The limit is {MAX_ROW} MB, or half of that under REPLICA IDENTITY FULL.",

@@ -7,11 +7,10 @@
 
 use std::ffi::{CStr, c_char};
 
-use pgrx::{PgSqlErrorCode, pg_sys};
+use pgrx::pg_sys;
 
 use crate::logical::catalog::{membership, merge_columns};
 use crate::pg::compat::executor::has_targets;
-use crate::pg::error::Report;
 use crate::pg::relation::inheritors;
 use crate::pg::utility::{AfterStep, Statement, find_table, members};
 use crate::pg::{datum, relation, server};
@@ -193,22 +192,16 @@ unsafe fn protect(verb: &str, table: *mut pg_sys::RangeVar, name: *const c_char)
     let what = format!("trigger \"{name}\" on table \"{}\"", relation::label(table));
     // SAFETY: reads a setting of this process.
     if unsafe { pg_sys::check_function_bodies } {
-        Report::new(
-            PgSqlErrorCode::ERRCODE_DEPENDENT_OBJECTS_STILL_EXIST,
-            format!("cannot {verb} {what}"),
-        )
-        .detail(detail)
-        .hint(hint)
-        .raise();
+        report!(ERRCODE_DEPENDENT_OBJECTS_STILL_EXIST, "cannot {verb} {what}")
+            .detail(detail)
+            .hint(hint)
+            .raise();
     }
     // Dump scripts switch that setting off. With --clean they drop each trigger, and create it again later.
-    Report::new(
-        PgSqlErrorCode::ERRCODE_WARNING,
-        format!("{what} is in use by pg_ha"),
-    )
-    .detail(detail)
-    .hint("Check with ha.doctor() that the trigger is back when the restore has finished.")
-    .warn();
+    report!(ERRCODE_WARNING, "{what} is in use by pg_ha")
+        .detail(detail)
+        .hint("Check with ha.doctor() that the trigger is back when the restore has finished.")
+        .warn();
 }
 
 /// Whether pg_ha itself runs the statement, to replace a trigger. It does so under this search path, in a SECURITY
@@ -286,11 +279,9 @@ fn enable(table: pg_sys::Oid, named: &[String]) {
         );
         let detail = "pg_ha needs it to keep nodes identical. It fires for every local change, and for no replicated one.";
         if named.contains(&name) {
-            Report::new(PgSqlErrorCode::ERRCODE_WARNING, message)
-                .detail(detail)
-                .warn()
+            report!(ERRCODE_WARNING, message).detail(detail).warn()
         } else {
-            Report::new(PgSqlErrorCode::ERRCODE_SUCCESSFUL_COMPLETION, message)
+            report!(ERRCODE_SUCCESSFUL_COMPLETION, message)
                 .detail(detail)
                 .notice()
         }

@@ -4,11 +4,10 @@
 
 use std::cell::RefCell;
 
-use pgrx::{IntoDatum, PgSqlErrorCode, pg_sys};
+use pgrx::{IntoDatum, pg_sys};
 
 use crate::logical::catalog::membership::extension_relation;
 use crate::logical::conflict::tombstones;
-use crate::pg::error::Report;
 use crate::pg::systable::scan;
 use crate::pg::{relation, spi};
 
@@ -39,12 +38,10 @@ pub(super) fn report(table: pg_sys::Oid, operation: &'static str) {
         return;
     }
     WARNED.with_borrow_mut(|(_, changes)| changes.push((table, operation)));
-    Report::new(
-        PgSqlErrorCode::ERRCODE_WARNING,
-        format!(
-            "{operation} on table \"{}\" is not replicated",
-            relation::label(table)
-        ),
+    report!(
+        ERRCODE_WARNING,
+        "{operation} on table \"{}\" is not replicated",
+        relation::label(table)
     )
     .detail(format!(
         "None of the table's replication sets sends {operation}, so other nodes keep these rows as they were."

@@ -1,7 +1,6 @@
 //! What conflicts have left in an eventual table, and one server could not have. A table with any of it cannot become
 //! strict. All functions need a superuser.
 
-use pgrx::PgSqlErrorCode as Code;
 use pgrx::pg_sys::Oid;
 
 use super::{choices, write_sets};
@@ -51,9 +50,10 @@ const ORPHANS: &str = "\
     SELECT leaf::oid, conname::text FROM keys WHERE EXISTS (SELECT FROM ha.orphan_keys(oid, leaf)) LIMIT 1";
 
 fn refusal(table: Oid) -> Report {
-    Report::new(
-        Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-        format!("table \"{}\" cannot be strict", relation::label(table)),
+    report!(
+        ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+        "table \"{}\" cannot be strict",
+        relation::label(table)
     )
 }
 
@@ -92,11 +92,7 @@ pub(crate) fn require_no_orphans(tables: &[Oid]) -> SqlResult<()> {
     if tables.is_empty() || !choices::has_provider() {
         return Ok(());
     }
-    let find = || {
-        read_one(ORPHANS, &[tables.into()], |row| {
-            Ok((row.get(1)?, row.get::<String>(2)?))
-        })
-    };
+    let find = || read_one(ORPHANS, &[tables.into()], columns!(_, String));
     match subxact::run_and_unlock(find)? {
         Some((table, key)) => Err(refusal(table)
             .detail(format!("It has rows that violate foreign key \"{key}\"."))

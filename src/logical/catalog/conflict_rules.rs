@@ -133,7 +133,7 @@ pub(crate) fn fix_triggers() -> Result<(), Error> {
                 AND g.tgrelid::regclass IN (SELECT relation FROM ha.column_merge_rules) AND NOT {TRIGGER_ARGS_MATCH}"
         ),
         &[TRIGGER.into()],
-        |row| Ok((row.get(1)?, row.get(2)?)),
+        columns!(_, _),
     )?;
     for (relation, table) in tables {
         set_trigger(&table, Some(&delta_columns(relation)?))?;
@@ -404,14 +404,11 @@ pub(crate) fn relation_named(schema: &str, name: &str) -> Result<Option<Oid>, Er
 
 /// The rules of these tables (quoted names), and of all that have any.
 pub(crate) fn describe(tables: &[String]) -> Result<Vec<RuleSummary>, Error> {
-    read(DESCRIBE, &[tables.to_vec().into()], |row| {
-        Ok(RuleSummary {
-            schema: row.get(1)?,
-            name: row.get(2)?,
-            columns: row.get(3)?,
-            resolvers: row.get(4)?,
-        })
-    })
+    read(
+        DESCRIBE,
+        &[tables.to_vec().into()],
+        columns!(RuleSummary: schema, name, columns, resolvers),
+    )
 }
 
 /// Tables with merge rules and without the trigger that carries them out, or with one that does not fire, or not for

@@ -124,7 +124,7 @@ pub(crate) fn tables_behind(node_uid: &str, lsn: u64) -> Result<(i64, Option<Str
           WHERE p.node_uid = $1::uuid AND p.lsn < '0/0'::pg_lsn + $2::numeric AND t.state <> 'init' \
             AND t.subscription_id IS NOT NULL",
         &[node_uid.into(), lsn.cast_signed().into()],
-        |row| Ok((row.get(1)?, row.maybe(2)?)),
+        columns!(_, Option<_>),
     )?
     .ok_or(Error::Null { column: 1 })
 }

@@ -196,13 +196,7 @@ pub(crate) fn add_refresh(view: Oid, id: i64, entry: &str) -> Result<(), Error> 
 /// The oldest refresh that the worker has yet to do.
 pub(crate) fn next_refresh() -> Result<Option<Refresh>, Error> {
     let sql = "SELECT index_oid, ddl_id, entry FROM ha.ddl_job_catalog WHERE action = 'refresh' ORDER BY ddl_id LIMIT 1";
-    read_one(sql, &[], |row| {
-        Ok(Refresh {
-            view: row.get(1)?,
-            id: row.get(2)?,
-            entry: row.get(3)?,
-        })
-    })
+    read_one(sql, &[], columns!(Refresh: view, id, entry))
 }
 
 /// Ends a refresh, unless a later one has replaced it.

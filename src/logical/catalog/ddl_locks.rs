@@ -81,7 +81,7 @@ pub(crate) fn awaited_relations(processes: Vec<i32>) -> Result<Vec<(i32, Oid)>, 
     read(
         "SELECT pid, relation FROM pg_locks WHERE pid = ANY ($1) AND locktype = 'relation' AND NOT granted",
         &[processes.into()],
-        |row| Ok((row.get(1)?, row.get(2)?)),
+        columns!(_, _),
     )
 }
 

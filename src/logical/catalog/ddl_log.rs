@@ -462,6 +462,6 @@ pub(crate) fn role(role: pg_sys::Oid) -> Result<Option<(String, Option<String>)>
     read_one(
         "SELECT rolname::text, rolpassword FROM pg_catalog.pg_authid WHERE oid = $1",
         &[role.into()],
-        |row| Ok((row.get(1)?, row.maybe(2)?)),
+        columns!(_, Option<_>),
     )
 }

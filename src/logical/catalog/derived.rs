@@ -40,9 +40,8 @@ fn used_by_view(view: Oid) -> SqlResult<Vec<Object>> {
 fn used_by_function(function: Oid) -> SqlResult<Result<Vec<Object>, String>> {
     let sql = "SELECT proname::text, lanname::text, provolatile = 'i', prosrc FROM pg_proc p \
                  JOIN pg_language l ON l.oid = prolang WHERE p.oid = $1";
-    let found: Option<(String, String, bool, String)> = spi::read_one(sql, &[function.into()], |row| {
-        Ok((row.get(1)?, row.get(2)?, row.get(3)?, row.get(4)?))
-    })?;
+    let found: Option<(String, String, bool, String)> =
+        spi::read_one(sql, &[function.into()], columns!(_, _, _, _))?;
     let (name, language, is_immutable, body) = found.unwrap_or_default();
     let (names, is_dynamic) = match language.as_str() {
         "internal" | "c" => (Vec::new(), runs_given_query(&name)),
@@ -149,9 +148,7 @@ fn copies() -> SqlResult<Vec<(Oid, Oid)>> {
                     WHERE attrelid IN (SELECT unnest($1 || $2)) AND attnum > 0 AND NOT attisdropped GROUP BY 1) \
                SELECT s.oid, p.oid FROM shapes s JOIN shapes p ON s.shape <@ p.shape \
                 WHERE s.oid = ANY ($1) AND s.is_distinctive AND p.oid = ANY ($2) ORDER BY 1, 2";
-    let pairs: Vec<(Oid, Oid)> = spi::read(sql, &[shared.into(), private.into()], |row| {
-        Ok((row.get(1)?, row.get(2)?))
-    })?;
+    let pairs: Vec<(Oid, Oid)> = spi::read(sql, &[shared.into(), private.into()], columns!(_, _))?;
     let mut found: Vec<(Oid, Oid)> = Vec::new();
     for (table, source) in pairs {
         if found.last().is_some_and(|(last, _)| *last == table) {

@@ -216,7 +216,7 @@ pub(crate) fn pending_size(subscription_id: i32) -> Result<(u64, Option<i64>), E
         "SELECT coalesce(sum(bytes), 0)::bigint, min(remote_commit_ts) FROM ha.exception_transactions \
           WHERE subscription_id = $1 AND state = 'pending'",
         &[subscription_id.into()],
-        |row| Ok((row.get(1)?, row.maybe(2)?)),
+        columns!(_, Option<_>),
     )?;
     let (bytes, oldest) = found.unwrap_or_default();
     Ok((bytes.cast_unsigned(), oldest.map(i64::from)))
@@ -326,16 +326,7 @@ pub(crate) fn find(id: i64) -> Result<Option<PendingTransaction>, Error> {
         "SELECT transaction_id, subscription_id, subscription_name::text, head, spooled, whole \
            FROM ha.exception_transactions WHERE transaction_id = $1 AND state = 'pending'",
         &[id.into()],
-        |row| {
-            Ok(PendingTransaction {
-                id: row.get(1)?,
-                subscription_id: row.get(2)?,
-                subscription: row.get(3)?,
-                head: row.get(4)?,
-                spooled: row.get(5)?,
-                whole: row.get(6)?,
-            })
-        },
+        columns!(PendingTransaction: id, subscription_id, subscription, head, spooled, whole),
     )
 }
 
@@ -355,7 +346,7 @@ pub(crate) fn change_after(id: i64, number: i32) -> Result<Option<(i32, Vec<u8>)
         "SELECT number, change FROM ha.exception_changes \
           WHERE transaction_id = $1 AND number > $2 AND change IS NOT NULL ORDER BY number LIMIT 1",
         &[id.into(), number.into()],
-        |row| Ok((row.get(1)?, row.get(2)?)),
+        columns!(_, _),
     )
 }
 
@@ -457,7 +448,7 @@ pub(crate) fn discard(id: i64) -> Result<Option<(i32, bool)>, Error> {
         "UPDATE ha.exception_transactions SET state = 'discarded', finished_at = pg_catalog.clock_timestamp() \
           WHERE transaction_id = $1 AND state = 'pending' RETURNING subscription_id, spooled",
         &[id.into()],
-        |row| Ok((row.get(1)?, row.get(2)?)),
+        columns!(_, _),
     )?
     .pop())
 }

@@ -2,7 +2,6 @@
 //!
 //! A leftover is no part of the replicated schema. No rebuild makes it valid, and it keeps out no row of another group.
 
-use pgrx::PgSqlErrorCode as Code;
 use pgrx::pg_sys::{CommandId, Oid};
 
 use super::ddl_jobs::{self, Failure};
@@ -140,9 +139,10 @@ pub(crate) fn keep_invalid(since: CommandId) -> SqlResult<()> {
 }
 
 fn stays_invalid(index: Oid) -> Report {
-    Report::new(
-        Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-        format!("index \"{}\" stays invalid", relation::label(index)),
+    report!(
+        ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+        "index \"{}\" stays invalid",
+        relation::label(index)
     )
     .detail("A concurrent statement that failed has left it, and the other groups do not have it.")
     .hint("Build it in all groups with REINDEX INDEX, or drop it.")

@@ -72,13 +72,7 @@ pub(crate) fn tables() -> Result<Vec<ParkedTable>, Error> {
                 table.relation.into(),
                 super::row_identity::key_numbers(table.relation).into(),
             ],
-            |row| {
-                Ok(KeyColumn {
-                    name: row.get(1)?,
-                    type_oid: row.get(2)?,
-                    typmod: row.get(3)?,
-                })
-            },
+            columns!(KeyColumn: name, type_oid, typmod),
         )?;
     }
     tables.retain(|table| !table.columns.is_empty());

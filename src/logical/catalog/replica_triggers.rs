@@ -22,16 +22,14 @@ fn can_declare() -> bool {
 
 /// Those that are not declared. Needs a superuser.
 pub(crate) fn undeclared() -> Result<Vec<ReplicaTrigger>, Error> {
-    let mut found = read(include_str!("replica_triggers.sql"), &[], |row| {
-        Ok(ReplicaTrigger {
-            table: row.get(1)?,
-            name: row.get(2)?,
-            description: row.get(3)?,
-        })
-    })?;
+    let mut found = read(
+        include_str!("replica_triggers.sql"),
+        &[],
+        columns!(ReplicaTrigger: table, name, description),
+    )?;
     if !found.is_empty() && can_declare() {
         let sql = "SELECT relation::oid, trigger_name::text FROM ha.replica_triggers";
-        let declared: Vec<(Oid, String)> = read(sql, &[], |row| Ok((row.get(1)?, row.get(2)?)))?;
+        let declared: Vec<(Oid, String)> = read(sql, &[], columns!(_, _))?;
         found.retain(|trigger| !declared.contains(&(trigger.table, trigger.name.clone())));
     }
     Ok(found)

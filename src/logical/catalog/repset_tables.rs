@@ -160,7 +160,7 @@ pub(crate) fn drop_delete_triggers(relations: &[Oid]) -> Result<(), Error> {
             AND t.tgfoid = 'ha.remember_delete()'::pg_catalog.regprocedure \
             AND NOT EXISTS (SELECT FROM ha.replication_set_tables m WHERE m.relation = t.tgrelid)",
         &[relations.to_vec().into()],
-        |row| Ok((row.get(1)?, row.get(2)?)),
+        columns!(_, _),
     )?;
     for (relation, drop_trigger) in triggers {
         let all: Vec<Oid> = read(

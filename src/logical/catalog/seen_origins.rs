@@ -26,7 +26,7 @@ pub(crate) fn load(subscription_id: i32) -> Result<(Vec<(NodeId, PgTimestamp)>, 
     let known: Option<(JsonB, i64)> = read_one(
         "SELECT known, settled FROM ha.seen_origins WHERE subscription_id = $1",
         &[subscription_id.into()],
-        |row| Ok((row.get(1)?, row.get(2)?)),
+        columns!(_, _),
     )?;
     let Some((JsonB(known), watermark)) = known else {
         return Ok((Vec::new(), PgTimestamp::BEGIN));

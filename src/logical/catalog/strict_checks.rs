@@ -61,12 +61,13 @@ pub(crate) fn require_tables(tables: Vec<Oid>) -> SqlResult<()> {
                                  AND replicate_truncate) THEN 'No replication set sends all of its changes.' END AS reason \
            FROM unnest($1) t) checked WHERE reason IS NOT NULL LIMIT 1",
         &[tables.into()],
-        |row| Ok((row.get::<Oid>(1)?, row.get::<String>(2)?)),
+        columns!(Oid, String),
     )?;
     found.or(partial).map_or(Ok(()), |(table, reason)| {
-        Err(Report::new(
-            Code::ERRCODE_FEATURE_NOT_SUPPORTED,
-            format!("table \"{}\" cannot be strict", relation::label(table)),
+        Err(report!(
+            ERRCODE_FEATURE_NOT_SUPPORTED,
+            "table \"{}\" cannot be strict",
+            relation::label(table)
         )
         .detail(reason)
         .hint("Change that, or keep the table eventual with ha.table_set_consistency()."))
@@ -78,9 +79,10 @@ pub(crate) fn require_eventual(table: Oid, change: &str) -> SqlResult<()> {
     let Some(set) = write_sets::of(table) else {
         return Ok(());
     };
-    Err(Report::new(
-        Code::ERRCODE_FEATURE_NOT_SUPPORTED,
-        format!("cannot {change} strict table \"{}\"", relation::label(table)),
+    Err(report!(
+        ERRCODE_FEATURE_NOT_SUPPORTED,
+        "cannot {change} strict table \"{}\"",
+        relation::label(table)
     )
     .detail(format!(
         "The holder of the token of write set \"{}\" must have every change as it was made.",
@@ -115,7 +117,7 @@ fn check_foreign_keys(tables: Vec<Oid>, only_new: bool) -> SqlResult<()> {
           WHERE contype = 'f' AND conparentid = 0 AND (conrelid = ANY ($1) OR NOT $2 AND confrelid = ANY ($1)) \
             AND (NOT $2 OR age(xmin) <= 0) ORDER BY conrelid, conname",
         &[tables.into(), only_new.into()],
-        |row| Ok((row.get::<String>(1)?, row.get::<Oid>(2)?, row.get::<Oid>(3)?)),
+        columns!(String, Oid, Oid),
     )?;
     let mut warnings = Vec::new();
     for (key, child, parent) in keys {
@@ -126,14 +128,14 @@ fn check_foreign_keys(tables: Vec<Oid>, only_new: bool) -> SqlResult<()> {
             )
         };
         let warning = |what| {
-            Report::new(Code::ERRCODE_WARNING, message(what))
+            report!(ERRCODE_WARNING, message(what))
                 .hint("Give both tables the same consistency with ha.table_set_consistency().")
         };
         match (write_sets::of(child), write_sets::of(parent)) {
             (Some(own), Some(other)) if own.id != other.id => {
-                return Err(Report::new(
-                    Code::ERRCODE_FEATURE_NOT_SUPPORTED,
-                    message("cannot connect two write sets"),
+                return Err(report!(
+                    ERRCODE_FEATURE_NOT_SUPPORTED,
+                    message("cannot connect two write sets")
                 )
                 .detail(format!(
                     "The table is in write set \"{}\", and table \"{}\" in \"{}\".",
@@ -172,7 +174,7 @@ pub(crate) fn warn_if_left(table: Oid, former: &write_sets::WriteSet) {
         relation::label(table),
         former.name
     );
-    Report::new(Code::ERRCODE_WARNING, message)
+    report!(ERRCODE_WARNING, message)
         .detail(detail)
         .hint("Call ha.table_set_consistency() for it, or for its partitioned table.")
         .warn();

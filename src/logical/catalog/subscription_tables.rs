@@ -254,7 +254,7 @@ pub(crate) fn copied() -> Result<Vec<(String, String, i64)>, Error> {
         "SELECT nspname::text, relname::text, (extract(epoch FROM max(copied_at)) * 1000000)::bigint \
            FROM ha.subscription_tables WHERE copied_at IS NOT NULL GROUP BY 1, 2",
         &[],
-        |row| Ok((row.get(1)?, row.get(2)?, row.get(3)?)),
+        columns!(_, _, _),
     )
 }
 
@@ -283,13 +283,7 @@ pub(crate) fn emit_copied(tables: &[&PendingTable]) -> Result<(), Error> {
                                   UNION SELECT a.relid FROM copied, pg_catalog.pg_partition_ancestors(copied.relid) a)) \
           GROUP BY 1, 2",
         &[names.into()],
-        |row| {
-            Ok(CopiedMessage {
-                schema: row.get(1)?,
-                name: row.get(2)?,
-                set_names: row.get(3)?,
-            })
-        },
+        columns!(CopiedMessage: schema, name, set_names),
     )?;
     for message in messages {
         let content = serde_json::to_string(&message).map_err(|error| Error::Content {
@@ -386,7 +380,7 @@ pub(crate) fn copy_again_beyond(subscription_id: i32, fork: u64) -> Result<Vec<(
           WHERE k.table_id = t.table_id AND subscription_id = $1 AND state = 'catchup' AND sync_lsn > k.fork \
          RETURNING pg_catalog.format('%I.%I', nspname, relname), k.holds, k.again",
         &[subscription_id.into(), fork.cast_signed().into()],
-        |row| Ok((row.get(1)?, row.get::<bool>(2)?, row.get(3)?)),
+        columns!(_, bool, _),
     )
     .map(|tables| {
         // A copy that was cancelled holds nothing.
@@ -414,7 +408,7 @@ pub(crate) fn named(subscription_id: i32, name: &str) -> Result<Vec<(i32, String
             AND t.relname::text = n[pg_catalog.cardinality(n)] \
             AND (pg_catalog.cardinality(n) = 1 OR t.nspname::text = n[1])",
         &[subscription_id.into(), name.into()],
-        |row| Ok((row.get(1)?, row.get(2)?, row.get(3)?)),
+        columns!(_, _, _),
     )
 }
 
@@ -438,7 +432,7 @@ pub(crate) fn unready(subscription_id: i32) -> Result<(i64, Option<String>), Err
                 (SELECT pg_catalog.min(last_error) FROM ha.copied_tables WHERE subscription_id = $1 AND failed) \
            FROM ha.subscription_tables WHERE subscription_id = $1 AND state <> 'ready'",
         &[subscription_id.into()],
-        |row| Ok((row.get(1)?, row.maybe(2)?)),
+        columns!(_, Option<_>),
     )?
     .ok_or(Error::Null { column: 1 })
 }
@@ -519,7 +513,7 @@ pub(crate) fn partition_ancestors(schema: &str, name: &str) -> Result<Vec<(Strin
            JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace \
           WHERE s.nspname = $1::name AND t.relname = $2::name AND t.relispartition AND a.relid <> t.oid",
         &[schema.into(), name.into()],
-        |row| Ok((row.get(1)?, row.get(2)?)),
+        columns!(_, _),
     )
 }
 

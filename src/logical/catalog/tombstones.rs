@@ -139,8 +139,7 @@ fn oldest_entries(bytes: i64) -> Result<OldestEntries, Error> {
            FROM (SELECT d.ctid, {AT} AS at FROM ha.dead_row_entries d TABLESAMPLE SYSTEM ({percent}) \
                  UNION ALL (SELECT d.ctid, {AT} FROM ha.dead_row_entries d LIMIT 1)) s"
     );
-    let (first, median) =
-        read_one(&query, &[], |row| Ok((row.maybe(1)?, row.maybe(2)?)))?.unwrap_or_default();
+    let (first, median) = read_one(&query, &[], columns!(Option<_>, Option<_>))?.unwrap_or_default();
     Ok(OldestEntries {
         first: first.unwrap_or_else(|| "(0,0)".to_owned()),
         median: median.unwrap_or_else(|| "-infinity".to_owned()),

@@ -1,10 +1,8 @@
 //! Whether an administrator lets the calling node change this one. Membership in `ha_replication` does not say so: updating
 //! the extension must not give the role of an existing cluster's links the power of a superuser.
 
-use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
-
 use crate::node::release::has_catalog;
-use crate::pg::error::{Report, SqlResult, or_raise};
+use crate::pg::error::{SqlResult, or_raise};
 use crate::pg::utility::as_extension_owner;
 use crate::pg::{scope, session, spi, subxact};
 
@@ -29,15 +27,14 @@ pub(crate) fn require_trusted(action: &str) -> SqlResult<()> {
     let Some(role) = untrusted_caller()? else {
         return Ok(());
     };
-    Err(Report::new(
-        Code::ERRCODE_INSUFFICIENT_PRIVILEGE,
-        format!("permission denied to {action}"),
-    )
-    .detail(format!(
-        "The node is in schema mode manual, and role {role} has not been allowed to manage it."
-    ))
-    .hint(format!(
-        "If that role may have the power of a superuser, run on the primary of each group: \
+    Err(
+        report!(ERRCODE_INSUFFICIENT_PRIVILEGE, "permission denied to {action}")
+            .detail(format!(
+                "The node is in schema mode manual, and role {role} has not been allowed to manage it."
+            ))
+            .hint(format!(
+                "If that role may have the power of a superuser, run on the primary of each group: \
          GRANT EXECUTE ON FUNCTION ha.node_join TO {role};"
-    )))
+            )),
+    )
 }

@@ -1,26 +1,21 @@
 //! Errors of a worker that does not find in the catalogs what it was started for.
 
-use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
-
 use crate::pg::error::Report;
 
 /// A worker runs, but the server has no node identity.
 pub(crate) fn not_a_node() -> Report {
-    Report::new(
-        Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-        "this server is not a pg_ha node",
+    report!(
+        ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+        "this server is not a pg_ha node"
     )
 }
 
 /// The subscription was dropped while its worker started.
 pub(crate) fn subscription_dropped() -> Report {
-    Report::new(Code::ERRCODE_UNDEFINED_OBJECT, "subscription no longer exists")
+    report!(ERRCODE_UNDEFINED_OBJECT, "subscription no longer exists")
 }
 
 /// The error for a replication origin that is missing after the attempt to create it.
 pub(crate) fn origin_not_created() -> Report {
-    Report::new(
-        Code::ERRCODE_INTERNAL_ERROR,
-        "could not create replication origin",
-    )
+    report!(ERRCODE_INTERNAL_ERROR, "could not create replication origin")
 }

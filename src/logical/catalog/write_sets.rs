@@ -4,7 +4,6 @@ use std::cell::RefCell;
 use std::rc::Rc;
 
 use pg_ha_replication::consistency::token::{GroupId, Token};
-use pgrx::PgSqlErrorCode as Code;
 use pgrx::pg_sys::Oid;
 use rustc_hash::FxHashMap;
 use serde::{Deserialize, Serialize};
@@ -102,7 +101,7 @@ pub(crate) const CONTACT_HINT: &str = "Restore the link. Only if the other group
 
 /// The error of a statement that waits for [`pg_ha_model::marker::FIRST_CONTACT`].
 pub(crate) fn awaits_contact(message: String) -> Report {
-    Report::new(Code::ERRCODE_LOCK_NOT_AVAILABLE, message)
+    report!(ERRCODE_LOCK_NOT_AVAILABLE, message)
         .detail("This group has restarted, and has not heard from the others since. They may have removed it, and given its token to another.")
         .hint(CONTACT_HINT)
 }
@@ -284,17 +283,19 @@ pub(crate) fn delete_all() -> SqlResult<()> {
 
 /// Adds a write set, unless one has that name.
 fn create(id: i64, name: &str, token: Token) -> SqlResult<()> {
-    let known = read("SELECT write_set::text, slot FROM ha.write_sets", &[], |row| {
-        Ok((row.get::<String>(1)?, row.get::<i32>(2)?))
-    })?;
+    let known = read(
+        "SELECT write_set::text, slot FROM ha.write_sets",
+        &[],
+        columns!(String, i32),
+    )?;
     if known.iter().any(|(other, _)| other == name) {
         return Ok(());
     }
     let Some(slot) = (0..MAX_WRITE_SETS as i32).find(|slot| known.iter().all(|(_, taken)| taken != slot))
     else {
-        return Err(Report::new(
-            Code::ERRCODE_PROGRAM_LIMIT_EXCEEDED,
-            format!("cannot create write set \"{name}\""),
+        return Err(report!(
+            ERRCODE_PROGRAM_LIMIT_EXCEEDED,
+            "cannot create write set \"{name}\""
         )
         .detail(format!(
             "A database can have at most {MAX_WRITE_SETS} write sets."

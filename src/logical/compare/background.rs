@@ -36,15 +36,7 @@ fn providers() -> SqlResult<Vec<Provider>> {
          WHERE NOT EXISTS (SELECT FROM ha.subscription_tables t \
                             WHERE t.subscription_id = s.subscription_id AND t.state <> 'ready') \
          ORDER BY 1";
-    bgworker::read(|| {
-        spi::read(QUERY, &[], |row| {
-            Ok(Provider {
-                id: row.get(1)?,
-                name: row.get(2)?,
-                sets: row.get(3)?,
-            })
-        })
-    })
+    bgworker::read(|| spi::read(QUERY, &[], columns!(Provider: id, name, sets)))
 }
 
 /// Compares a joining node with its source. Only an error that a retry can cure is returned: what differs, or cannot be

@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use pg_ha_model::sql::quote_literal;
-use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 
 use super::progress::{self, Progress};
 use crate::node::catalog;
@@ -57,12 +56,9 @@ pub(super) fn group_name(node_name: &str) -> SqlResult<String> {
 }
 
 fn no_such_node(name: &str) -> Report {
-    Report::new(
-        Code::ERRCODE_UNDEFINED_OBJECT,
-        format!("node \"{name}\" does not exist"),
-    )
-    .detail("This node knows no node of that name.")
-    .hint("See ha.nodes.")
+    report!(ERRCODE_UNDEFINED_OBJECT, "node \"{name}\" does not exist")
+        .detail("This node knows no node of that name.")
+        .hint("See ha.nodes.")
 }
 
 impl Cluster {
@@ -98,9 +94,9 @@ impl Cluster {
             }
         }
         if cluster.groups.len() == 1 {
-            return Err(Report::new(
-                Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-                "there is no other node to compare with",
+            return Err(report!(
+                ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+                "there is no other node to compare with"
             )
             .detail("This node knows no other group.")
             .hint("See ha.nodes. The standbys of a group are physical copies, and are not compared."));
@@ -157,9 +153,9 @@ impl Cluster {
     /// Like [`Cluster::group_of`], but not the local group.
     pub(super) fn other_group(&self, node_name: &str) -> SqlResult<usize> {
         match self.group_of(node_name)? {
-            LOCAL => Err(Report::new(
-                Code::ERRCODE_INVALID_PARAMETER_VALUE,
-                format!("cannot compare with node \"{node_name}\""),
+            LOCAL => Err(report!(
+                ERRCODE_INVALID_PARAMETER_VALUE,
+                "cannot compare with node \"{node_name}\""
             )
             .detail("It is this node, or a member of its group.")
             .hint("Name a node of another group.")),
@@ -211,7 +207,7 @@ impl Cluster {
             return Ok(());
         };
         Err(
-            Report::new(Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE, obstacle.clone())
+            report!(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE, obstacle.clone())
                 .detail(IN_FLIGHT)
                 .hint(
                     "See ha.status_subscriptions on each node, and try again when replication has caught up.",

@@ -91,9 +91,9 @@ pub(super) struct Comparison {
 }
 
 fn unreadable() -> Report {
-    Report::new(
-        Code::ERRCODE_PROTOCOL_VIOLATION,
-        "could not read a node's answer during the comparison",
+    report!(
+        ERRCODE_PROTOCOL_VIOLATION,
+        "could not read a node's answer during the comparison"
     )
 }
 
@@ -185,7 +185,7 @@ impl Comparison {
             return self.require_same_filters();
         }
         let message = format!("table {} is not compared", self.shapes[0].name);
-        Err(Report::new(Code::ERRCODE_FEATURE_NOT_SUPPORTED, message)
+        Err(report!(ERRCODE_FEATURE_NOT_SUPPORTED, message)
             .detail("One of the nodes has it in no replication set, so its rows may be private.")
             .hint("To compare it anyway, pass its name to ha.table_diff()."))
     }
@@ -197,7 +197,7 @@ impl Comparison {
             return Ok(());
         }
         let message = format!("{REFUSAL} {}", self.shapes[0].name);
-        Err(Report::new(Code::ERRCODE_FEATURE_NOT_SUPPORTED, message)
+        Err(report!(ERRCODE_FEATURE_NOT_SUPPORTED, message)
             .detail("The nodes do not have the same row filter for it, so they are not meant to be equal.")
             .hint("Give it one rule with ha.table_set_residency(), or compare it with a query of your own."))
     }

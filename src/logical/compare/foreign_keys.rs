@@ -255,5 +255,5 @@ fn require_readable(table: Oid, columns: &[String]) -> SqlResult<()> {
 }
 
 fn denied(message: String) -> Report {
-    Report::new(Code::ERRCODE_INSUFFICIENT_PRIVILEGE, message)
+    report!(ERRCODE_INSUFFICIENT_PRIVILEGE, message)
 }

@@ -20,12 +20,11 @@ use std::collections::{BTreeMap, VecDeque};
 
 use pg_ha_model::sql::quote_literal;
 use pgrx::pg_sys::Oid;
-use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 
 use self::cluster::{Cluster, LOCAL, Reach};
 use self::comparison::{Comparison, Difference};
 use self::progress::Purpose;
-use crate::pg::error::{Report, SqlResult};
+use crate::pg::error::SqlResult;
 use crate::pg::{scope, session, spi};
 
 /// The condition that role `r` has these privileges on table `c`, and that row security hides no row from it.
@@ -175,7 +174,7 @@ fn require_privileges_of(
                 shape.name,
                 cluster.name(group)
             );
-            return Err(Report::new(Code::ERRCODE_INSUFFICIENT_PRIVILEGE, message)
+            return Err(report!(ERRCODE_INSUFFICIENT_PRIVILEGE, message)
                 .detail(format!(
                     "Role \"{caller}\" needs {} on all rows of the table on each node.",
                     privileges.join(", ")
@@ -194,14 +193,16 @@ fn readable_table(relation: Oid, privileges: &[&str]) -> SqlResult<String> {
            FROM pg_class c WHERE c.oid = $1",
         has_on_all_rows(privileges)
     );
-    let found = spi::read_one(&query, &[relation.into(), scope::callers().into()], |row| {
-        Ok((row.get::<String>(1)?, row.get::<bool>(2)?, row.get::<bool>(3)?))
-    })?;
+    let found = spi::read_one(
+        &query,
+        &[relation.into(), scope::callers().into()],
+        columns!(String, bool, bool),
+    )?;
     match found {
         Some((name, true, true)) => Ok(name),
-        Some((name, true, false)) => Err(Report::new(
-            Code::ERRCODE_INSUFFICIENT_PRIVILEGE,
-            format!("permission denied for table {name}"),
+        Some((name, true, false)) => Err(report!(
+            ERRCODE_INSUFFICIENT_PRIVILEGE,
+            "permission denied for table {name}"
         )
         .detail(format!(
             "The caller needs {} on all rows of the table.",
@@ -210,11 +211,9 @@ fn readable_table(relation: Oid, privileges: &[&str]) -> SqlResult<String> {
         .hint("Call it as the table's owner, or name another table.")),
         _ => {
             let name = found.map_or_else(|| relation.to_u32().to_string(), |(name, ..)| name);
-            Err(
-                Report::new(Code::ERRCODE_WRONG_OBJECT_TYPE, format!("{name} is not a table"))
-                    .detail("Only tables are replicated.")
-                    .hint("See ha.tables."),
-            )
+            Err(report!(ERRCODE_WRONG_OBJECT_TYPE, "{name} is not a table")
+                .detail("Only tables are replicated.")
+                .hint("See ha.tables."))
         }
     }
 }

@@ -5,7 +5,6 @@
 
 use pg_ha_model::sql::quote_literal;
 use pgrx::pg_sys::Oid;
-use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 use serde::{Deserialize, Serialize};
 
 use super::pace::Pace;
@@ -66,11 +65,7 @@ impl Request {
 }
 
 pub(super) fn invalid(detail: String) -> Report {
-    Report::new(
-        Code::ERRCODE_INVALID_PARAMETER_VALUE,
-        "invalid request of a comparison",
-    )
-    .detail(detail)
+    report!(ERRCODE_INVALID_PARAMETER_VALUE, "invalid request of a comparison").detail(detail)
 }
 
 /// The shape of a local table, if there is such a table.
@@ -113,9 +108,9 @@ fn sums(shape: &Shape) -> SqlResult<Option<String>> {
 pub(super) fn permitted_shape(table: &str, privileges: &str, trusted: &str) -> SqlResult<Shape> {
     let shape = shape_of(table)?.ok_or_else(|| invalid(format!("Table {table} does not exist.")))?;
     if !is_permitted(&shape, privileges, trusted)? {
-        return Err(Report::new(
-            Code::ERRCODE_INSUFFICIENT_PRIVILEGE,
-            format!("permission denied for table {table}"),
+        return Err(report!(
+            ERRCODE_INSUFFICIENT_PRIVILEGE,
+            "permission denied for table {table}"
         )
         .detail("The connection's role needs privileges of its own on this table.")
         .hint(format!("Grant {privileges} on it to the role of the node's DSN.")));
@@ -150,7 +145,7 @@ pub(super) fn as_owner<T>(
     require_schema_usage(shape, operation)?;
     let outcome =
         run_as::as_owner_of(Oid::from(shape.oid), &shape.name, operation, work).map_err(|error| {
-            Report::new(Code::ERRCODE_INSUFFICIENT_PRIVILEGE, error.to_string())
+            report!(ERRCODE_INSUFFICIENT_PRIVILEGE, error.to_string())
                 .detail(error.detail().unwrap_or_default())
                 .hint("Tables are compared and repaired as their owners, who must have access to all rows.")
         })?;
@@ -163,13 +158,11 @@ fn require_schema_usage(shape: &Shape, operation: Operation) -> SqlResult<()> {
                  FROM pg_class WHERE oid = $1 AND NOT has_schema_privilege($2, relnamespace, 'USAGE')";
     let table = Oid::from(shape.oid);
     let arguments = [table.into(), run_as::user_for(table, operation).role().into()];
-    let found = spi::look_up(sql, &arguments, |row| {
-        Ok((row.get::<String>(1)?, row.get::<String>(2)?))
-    })?;
+    let found = spi::look_up(sql, &arguments, columns!(String, String))?;
     found.first().map_or(Ok(()), |(schema, role)| {
-        Err(Report::new(
-            Code::ERRCODE_INSUFFICIENT_PRIVILEGE,
-            format!("permission denied for schema {schema}"),
+        Err(report!(
+            ERRCODE_INSUFFICIENT_PRIVILEGE,
+            "permission denied for schema {schema}"
         )
         .detail(format!(
             "Table {} is compared and repaired as {role}.",

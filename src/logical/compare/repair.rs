@@ -4,14 +4,13 @@ use std::collections::VecDeque;
 
 use pg_ha_replication::compare;
 use pgrx::pg_sys::Oid;
-use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 
 use super::cluster::{Cluster, LOCAL, Reach};
 use super::comparison::{Comparison, Difference};
 use super::progress::Purpose;
 use super::repair_writes::{Outcome, Postponed, Writer};
 use super::{Run, readable_table, require_privileges};
-use crate::pg::error::{Report, SqlResult};
+use crate::pg::error::SqlResult;
 
 const CHANGED: &str = "skip: changed meanwhile";
 /// What the caller needs on each node, also for a dry run.
@@ -68,7 +67,7 @@ pub(super) fn reject_unsupported(comparison: &Comparison) -> SqlResult<()> {
         return Ok(());
     };
     let message = format!("cannot repair table {}", comparison.shapes[0].name);
-    Err(Report::new(Code::ERRCODE_FEATURE_NOT_SUPPORTED, message)
+    Err(report!(ERRCODE_FEATURE_NOT_SUPPORTED, message)
         .detail(detail)
         .hint("Copy it again with ha.sub_resync_table()."))
 }

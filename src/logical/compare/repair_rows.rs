@@ -80,11 +80,7 @@ pub(crate) fn repair_rows(table: &str, changes: &str) -> SqlResult<String> {
             change.values.as_deref().into(),
             change.replaces.as_deref().into(),
         ];
-        let write = || {
-            spi::write(statement, &arguments, |row| {
-                Ok((row.get::<Oid>(1)?, row.get::<Vec<u8>>(2)?))
-            })
-        };
+        let write = || spi::write(statement, &arguments, columns!(Oid, Vec<u8>));
         let write = || origin::unsent(|| as_owner(&shape, operation, write));
         let written = match change.step {
             Step::Probe => match subxact::run(write).map_err(Report::from).flatten() {

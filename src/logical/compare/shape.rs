@@ -2,14 +2,13 @@
 
 use pg_ha_model::sql::quote_literal;
 use pg_ha_replication::compare::hash_expression;
-use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 use pgrx::spi::quote_identifier;
 use serde::{Deserialize, Serialize};
 
 use super::pace;
 use crate::logical::catalog::residency;
 use crate::logical::catalog::schema_mode;
-use crate::pg::error::{Report, SqlResult};
+use crate::pg::error::SqlResult;
 use crate::pg::origin::ADVANCED;
 
 /// Rows are summed into this many buckets by the hash of their key.
@@ -162,11 +161,7 @@ impl Shape {
     /// Reads the result of [`Shape::query`].
     pub(super) fn parse(json: &str) -> SqlResult<Shape> {
         let mut shape: Shape = serde_json::from_str(json).map_err(|error| {
-            Report::new(
-                Code::ERRCODE_INTERNAL_ERROR,
-                "could not read a table's definition",
-            )
-            .detail(error.to_string())
+            report!(ERRCODE_INTERNAL_ERROR, "could not read a table's definition").detail(error.to_string())
         })?;
         shape.columns.sort_by(|one, other| one.name.cmp(&other.name));
         Ok(shape)

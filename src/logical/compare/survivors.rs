@@ -1,8 +1,6 @@
 //! The repair of a survivor that lacks the last changes of a parted group. A table for which it does not end in proven
 //! equality is left to be copied.
 
-use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
-
 use super::cluster::{Cluster, Reach};
 use super::comparison::Comparison;
 use super::progress::Purpose;
@@ -53,7 +51,7 @@ pub(crate) fn repair_survivor(parted: &str, [source, behind]: [&str; 2], tables:
 
 fn notify(context: &str, error: &Report) {
     let message = format!("{context}: {}", error.message());
-    Report::new(Code::ERRCODE_SUCCESSFUL_COMPLETION, message).notice();
+    report!(ERRCODE_SUCCESSFUL_COMPLETION, message).notice();
 }
 
 /// Returns the number of repaired rows, or `None` if the table must be copied.

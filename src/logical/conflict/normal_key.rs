@@ -48,14 +48,11 @@ impl OperatorClass {
                      LEFT JOIN pg_amproc ON (amprocfamily, amproclefttype, amprocrighttype) = (opcfamily, opcintype, opcintype) \
                      LEFT JOIN pg_proc p ON p.oid = amproc \
                     WHERE o.oid = $1 GROUP BY 1, 2";
-        spi::read_one(sql, &[class.into()], |row| {
-            Ok(OperatorClass {
-                is_built_in: row.get(1)?,
-                input: row.get(2)?,
-                comparison: row.get(3)?,
-                has_equal_images: row.get(4)?,
-            })
-        })
+        spi::read_one(
+            sql,
+            &[class.into()],
+            columns!(OperatorClass: is_built_in, input, comparison, has_equal_images),
+        )
     }
 }
 

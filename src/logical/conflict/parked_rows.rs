@@ -12,14 +12,13 @@
 use std::ffi::CStr;
 
 use pg_ha_replication::conflict::RowVersion;
-use pgrx::{IntoDatum, PgSqlErrorCode, pg_sys};
+use pgrx::{IntoDatum, pg_sys};
 
 use super::commit_info::CommitInfo;
 use super::row_versions::KeyDigest;
 use super::tombstones::{add, column, each, find};
 use crate::guc;
 use crate::pg::compat;
-use crate::pg::error::Report;
 use crate::pg::lock::origin_lock_tag;
 use crate::pg::process_cell::ProcessCell;
 use crate::pg::stored_value;
@@ -353,10 +352,7 @@ fn check_capacity() {
         (capacity >= limit).then_some(count)
     };
     if count.is_some_and(|count| count >= limit) {
-        Report::new(
-            PgSqlErrorCode::ERRCODE_PROGRAM_LIMIT_EXCEEDED,
-            "too many rows are parked by unique conflicts",
-        )
+        report!(ERRCODE_PROGRAM_LIMIT_EXCEEDED, "too many rows are parked by unique conflicts")
         .detail(format!("The limit \"ha.max_waiting_rows\" ({limit}) has been reached."))
         .hint("Resolve the conflicts listed in ha.waiting_rows or raise the limit, then run ha.exception_retry().")
         .raise();

@@ -11,7 +11,6 @@ use std::time::{Duration, Instant};
 
 use pg_ha_model::marker::FIRST_CONTACT;
 use pg_ha_replication::consistency::confirmation::CommitGroups;
-use pgrx::PgSqlErrorCode as Code;
 use pgrx::pg_sys::{self, CommandDest, Oid};
 
 use super::deadlock::{Awaited, DeadlockCheck};
@@ -406,12 +405,12 @@ fn timeout(set: &WriteSet, slot: &TokenSlot) -> Report {
         "An open transaction on the holder is in ha.status_write_sets there, and one that delays its changes in ha.status_subscriptions here."
     };
     let message = format!("could not obtain the token of write set \"{}\"", set.name);
-    Report::new(
-        Code::ERRCODE_LOCK_NOT_AVAILABLE,
+    report!(
+        ERRCODE_LOCK_NOT_AVAILABLE,
         match blocked_by {
             Some(blocked_by) => format!("{message}: timed out waiting for {blocked_by}"),
             None => message,
-        },
+        }
     )
     .detail("Only the group that holds the token can change or lock the strict tables of a write set.")
     .hint(

@@ -11,8 +11,6 @@ pub(crate) mod serve;
 use std::sync::atomic::Ordering::Acquire;
 use std::time::{Duration, Instant};
 
-use pgrx::PgSqlErrorCode as Code;
-
 pub(crate) use self::function::{Function, Operation};
 use self::proxies::Proxies;
 use super::deadlock::{Awaited, DeadlockCheck};
@@ -80,7 +78,7 @@ enum Answer {
 pub(crate) fn acquire(lock: AdvisoryLock, for_session: bool, waits: bool) -> SqlResult<Option<bool>> {
     if server::in_parallel_mode() {
         let message = "cannot take an advisory lock of all groups during a parallel operation";
-        return Err(Report::new(Code::ERRCODE_FEATURE_NOT_SUPPORTED, message)
+        return Err(report!(ERRCODE_FEATURE_NOT_SUPPORTED, message)
             .detail("A function that takes the lock is marked PARALLEL SAFE or PARALLEL RESTRICTED.")
             .hint("Mark it PARALLEL UNSAFE."));
     }
@@ -173,7 +171,7 @@ fn unreachable(has_majority: bool, failures: &[Report]) -> Outcome {
     } else {
         "could not obtain advisory lock because no majority of groups can be reached"
     };
-    let error = Report::new(Code::ERRCODE_LOCK_NOT_AVAILABLE, message)
+    let error = report!(ERRCODE_LOCK_NOT_AVAILABLE, message)
         .detail(failures.iter().map(reason).collect::<Vec<_>>().join(" "))
         .hint("Check those groups' servers and the network to them. Remove a group that is gone for good with ha.node_part(..., force => true), or set ha.advisory_locks to local.");
     Outcome::Unreachable(error)
@@ -184,7 +182,7 @@ fn lacks_changes(group: &GroupLink) -> Report {
         "could not obtain advisory lock: timed out waiting for the changes of group \"{}\"",
         group.name
     );
-    let error = Report::new(Code::ERRCODE_LOCK_NOT_AVAILABLE, message)
+    let error = report!(ERRCODE_LOCK_NOT_AVAILABLE, message)
         .detail("The holder of a lock must see what the previous one has committed.");
     match group.describe_silence() {
         Some(silence) => error
@@ -310,9 +308,9 @@ impl Attempt {
                 Ok(Some(marker)) => return Ok(Answer::Granted(marker)),
                 Ok(None) if !self.waits => return Ok(Answer::Stopped(Outcome::Busy)),
                 Ok(None) if limit < QUEUE_WAIT => {
-                    return Err(Report::new(
-                        Code::ERRCODE_LOCK_NOT_AVAILABLE,
-                        "canceling statement due to lock timeout",
+                    return Err(report!(
+                        ERRCODE_LOCK_NOT_AVAILABLE,
+                        "canceling statement due to lock timeout"
                     ));
                 }
                 Ok(None) => self.was_busy_at = Some(Instant::now()),
@@ -363,9 +361,9 @@ impl Attempt {
 /// Refuses to prepare a transaction whose lock has parts on other groups. They belong to this session.
 pub(crate) fn before_prepare() {
     if transaction::with(|state| state.has_advisory_lock) && proxies::are_in_use() {
-        Report::new(
-            Code::ERRCODE_FEATURE_NOT_SUPPORTED,
-            "cannot PREPARE a transaction that holds an advisory lock of all groups",
+        report!(
+            ERRCODE_FEATURE_NOT_SUPPORTED,
+            "cannot PREPARE a transaction that holds an advisory lock of all groups"
         )
         .detail("Other groups release the lock when this session ends.")
         .hint("Use COMMIT, or set ha.advisory_locks to local.")

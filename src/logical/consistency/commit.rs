@@ -7,7 +7,6 @@ use std::sync::atomic::Ordering::Acquire;
 use std::time::Duration;
 
 use pg_ha_replication::consistency::confirmation::CommitGroups;
-use pgrx::PgSqlErrorCode as Code;
 use pgrx::pg_sys;
 use pgrx::pg_sys::TransactionStmtKind::{TRANS_STMT_BEGIN, TRANS_STMT_COMMIT_PREPARED, TRANS_STMT_START};
 use pgrx::pg_sys::XactEvent::{Type as Event, XACT_EVENT_ABORT, XACT_EVENT_COMMIT, XACT_EVENT_PRE_COMMIT};
@@ -19,7 +18,7 @@ use crate::logical::catalog::membership::extension_relation;
 use crate::logical::catalog::tokens::CONFIRM_MESSAGE;
 use crate::logical::catalog::write_sets;
 use crate::logical::ddl;
-use crate::pg::error::{Report, SqlResult, or_raise};
+use crate::pg::error::{SqlResult, or_raise};
 use crate::pg::process_cell::ProcessCell;
 use crate::pg::utility::{AfterStep, Statement};
 use crate::pg::{self, compat, latch, origin, server, systable, xact};
@@ -124,9 +123,9 @@ pub(crate) fn before_utility(statement: &mut Statement) -> Option<AfterStep> {
 /// A prepared transaction has no settings of its own, so one that asks for a wait would not get it.
 pub(crate) fn before_prepare() {
     if ![CommitGroups::Local, AT_BEGIN.get()].contains(&guc::chosen_commit_groups()) {
-        Report::new(
-            Code::ERRCODE_FEATURE_NOT_SUPPORTED,
-            "cannot PREPARE a transaction that has set \"ha.commit_groups\"",
+        report!(
+            ERRCODE_FEATURE_NOT_SUPPORTED,
+            "cannot PREPARE a transaction that has set \"ha.commit_groups\""
         )
         .detail("COMMIT PREPARED uses the setting of the session that runs it.")
         .hint("Set it for that session or its role, outside the transaction.")
@@ -220,7 +219,7 @@ pub(crate) fn wait() {
             break;
         }
         if !is_alive || server::interrupt_requested() {
-            Report::new(Code::ERRCODE_TRANSACTION_RESOLUTION_UNKNOWN, "canceling the wait for other groups, and terminating the connection")
+            report!(ERRCODE_TRANSACTION_RESOLUTION_UNKNOWN, "canceling the wait for other groups, and terminating the connection")
                 .detail(format!("The transaction has committed here, but only {confirmed} of {others} other groups have confirmed it."))
                 .hint("See ha.status_subscriptions and ha.exceptions on the other groups.")
                 .warn();

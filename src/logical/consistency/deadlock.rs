@@ -113,7 +113,7 @@ impl DeadlockCheck {
 }
 
 fn deadlock(detail: String) -> Report {
-    Report::new(Code::ERRCODE_T_R_DEADLOCK_DETECTED, "deadlock detected")
+    report!(ERRCODE_T_R_DEADLOCK_DETECTED, "deadlock detected")
         .detail(detail)
         .hint("Retry the transaction.")
 }
@@ -124,9 +124,9 @@ pub(crate) fn reason_of_signal(code: i32) -> Option<Report> {
         return Some(deadlock("The statement waits for DDL of another group, which waits for a lock or a token of this transaction.".to_owned()));
     }
     (code == Code::ERRCODE_ADMIN_SHUTDOWN as i32 && SocketWatch::has_fired()).then(|| {
-        Report::new(
-            Code::ERRCODE_ADMIN_SHUTDOWN,
-            "terminating connection because an advisory lock was lost",
+        report!(
+            ERRCODE_ADMIN_SHUTDOWN,
+            "terminating connection because an advisory lock was lost"
         )
         .detail(
             "Parts of the lock were held on other groups, whose primaries have changed or cannot be reached.",

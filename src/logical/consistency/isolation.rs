@@ -8,13 +8,12 @@ use std::rc::Rc;
 use std::sync::atomic::Ordering::{AcqRel, Acquire};
 
 use pg_ha_model::Millis;
-use pgrx::PgSqlErrorCode as Code;
 use pgrx::pg_sys::Oid;
 
 use super::{stale_reads, transaction};
 use crate::logical::catalog::applied_tables::{self, Classes};
 use crate::logical::catalog::write_sets::{self, WriteSet};
-use crate::pg::error::{Report, SqlResult};
+use crate::pg::error::SqlResult;
 use crate::pg::{self, boottime, session, snapshot};
 use crate::shmem::tokens;
 
@@ -129,7 +128,7 @@ pub(super) fn verify(waits_since: Option<i64>) -> SqlResult<()> {
         }
         tokens::wake_worker();
         let message = "could not serialize access due to writes of another group";
-        return Err(Report::new(Code::ERRCODE_T_R_SERIALIZATION_FAILURE, message)
+        return Err(report!(ERRCODE_T_R_SERIALIZATION_FAILURE, message)
             .detail(detail)
             .hint("The transaction might succeed if retried."));
     }

@@ -6,12 +6,12 @@
 
 use std::sync::OnceLock;
 
-use pgrx::{PgSqlErrorCode, pg_guard, pg_sys};
+use pgrx::{pg_guard, pg_sys};
 
 use super::admission;
 use crate::pg::builtin::{self, Function};
 use crate::pg::compat::executor::CHECKS_KEYS_DIRECTLY;
-use crate::pg::error::{Report, SqlResult};
+use crate::pg::error::SqlResult;
 
 const WRAPPERS: [(u32, Function); 2] = [
     (
@@ -35,9 +35,9 @@ pub(super) fn install() -> SqlResult<()> {
     let installed =
         INSTALLED.get_or_init(|| unsafe { builtin::wrap(&WRAPPERS) }.map_err(|error| error.to_string()));
     installed.clone().map_err(|reason| {
-        Report::new(
-            PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
-            "cannot write to a database with strict tables on this server",
+        report!(
+            ERRCODE_FEATURE_NOT_SUPPORTED,
+            "cannot write to a database with strict tables on this server"
         )
         .detail(format!(
             "pg_ha could not wrap the checks of foreign keys: {reason}."

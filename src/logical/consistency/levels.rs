@@ -1,6 +1,5 @@
 //! `ha.set_consistency` and `ha.table_set_consistency`. A change is DDL with a freeze, so no write meets two levels.
 
-use pgrx::PgSqlErrorCode as Code;
 use pgrx::pg_sys::Oid;
 
 use super::require_automatic;
@@ -13,7 +12,7 @@ use crate::logical::ddl::protocol::Request;
 use crate::logical::ddl::{self, entries, links, lock, privileged};
 use crate::logical::dormancy;
 use crate::node::local::{require_origin, require_updated_primary};
-use crate::pg::error::{Report, SqlResult};
+use crate::pg::error::SqlResult;
 use crate::pg::{bgworker, permissions, relation, server, session, spi};
 
 const SYNCHRONOUS: &str = "synchronous";
@@ -22,9 +21,9 @@ fn is_strict(level: &str) -> SqlResult<bool> {
     match level {
         "strict" | SYNCHRONOUS => Ok(true),
         "eventual" => Ok(false),
-        _ => Err(Report::new(
-            Code::ERRCODE_INVALID_PARAMETER_VALUE,
-            format!("unrecognized consistency level \"{level}\""),
+        _ => Err(report!(
+            ERRCODE_INVALID_PARAMETER_VALUE,
+            "unrecognized consistency level \"{level}\""
         )
         .detail("Nothing was changed.")
         .hint("Valid levels are eventual and strict, and for a database synchronous.")),
@@ -52,9 +51,9 @@ pub(crate) fn set_for_database(level: &str) -> SqlResult<()> {
         format!("database: {level}"),
     )?;
     if level == "strict" {
-        Report::new(
-            Code::ERRCODE_SUCCESSFUL_COMPLETION,
-            "under the consistency strict, a plain read can miss what another group has just committed",
+        report!(
+            ERRCODE_SUCCESSFUL_COMPLETION,
+            "under the consistency strict, a plain read can miss what another group has just committed"
         )
         .hint("For software that was written for one server, choose synchronous.")
         .notice();
@@ -82,9 +81,9 @@ fn tables_without_level() -> SqlResult<Vec<Oid>> {
 /// Sets a table's own level, which later changes of the database's leave alone.
 pub(crate) fn set_for_table(table: Oid, level: &str, write_set: String) -> SqlResult<()> {
     if level == SYNCHRONOUS {
-        return Err(Report::new(
-            Code::ERRCODE_INVALID_PARAMETER_VALUE,
-            "only a database can have the consistency level synchronous",
+        return Err(report!(
+            ERRCODE_INVALID_PARAMETER_VALUE,
+            "only a database can have the consistency level synchronous"
         )
         .detail("All its strict tables are then synchronous.")
         .hint("Use ha.set_consistency(), or make the table strict and set ha.commit_groups to live."));
@@ -92,32 +91,36 @@ pub(crate) fn set_for_table(table: Oid, level: &str, write_set: String) -> SqlRe
     let write_set = is_strict(level)?.then_some(write_set);
     let found = privileged(|| Ok(relation::by_oid(table)?))?;
     let Some(found) = found.filter(|found| matches!(found.kind, 'r' | 'p') && !found.is_system) else {
-        return Err(Report::new(
-            Code::ERRCODE_WRONG_OBJECT_TYPE,
-            format!("\"{}\" is not a user's table", relation::label(table)),
+        return Err(report!(
+            ERRCODE_WRONG_OBJECT_TYPE,
+            "\"{}\" is not a user's table",
+            relation::label(table)
         )
         .detail("Only tables have a consistency level.")
         .hint("See ha.tables."));
     };
     if !permissions::is_owner(table) {
-        return Err(Report::new(
-            Code::ERRCODE_INSUFFICIENT_PRIVILEGE,
-            format!("must be owner of table {}", found.name),
+        return Err(report!(
+            ERRCODE_INSUFFICIENT_PRIVILEGE,
+            "must be owner of table {}",
+            found.name
         ));
     }
     if let Some(root) = found.partition_root {
-        return Err(Report::new(
-            Code::ERRCODE_WRONG_OBJECT_TYPE,
-            format!("table {} is a partition", found.quoted()),
+        return Err(report!(
+            ERRCODE_WRONG_OBJECT_TYPE,
+            "table {} is a partition",
+            found.quoted()
         )
         .detail("A partition has the consistency of its partitioned table.")
         .hint(format!("Set it for \"{}\".", relation::label(root))));
     }
     // For an unlogged table, the level eventual tells the doctor that each node's own rows are intended.
     if found.persistence == 't' || found.persistence == 'u' && write_set.is_some() {
-        return Err(Report::new(
-            Code::ERRCODE_WRONG_OBJECT_TYPE,
-            format!("table {} is not replicated", found.quoted()),
+        return Err(report!(
+            ERRCODE_WRONG_OBJECT_TYPE,
+            "table {} is not replicated",
+            found.quoted()
         )
         .detail("Each node has its own rows of a temporary or unlogged table.")
         .hint("Use a logged table."));
@@ -136,9 +139,9 @@ pub(crate) fn set_for_table(table: Oid, level: &str, write_set: String) -> SqlRe
 fn require_writable_node() -> SqlResult<()> {
     require_updated_primary("change the consistency")?;
     if session::is_read_only() {
-        return Err(Report::new(
-            Code::ERRCODE_READ_ONLY_SQL_TRANSACTION,
-            "cannot change the consistency in a read-only transaction",
+        return Err(report!(
+            ERRCODE_READ_ONLY_SQL_TRANSACTION,
+            "cannot change the consistency in a read-only transaction"
         ));
     }
     privileged(require_origin).map(drop)

@@ -20,10 +20,8 @@ mod transaction;
 pub(crate) mod worker;
 pub(crate) mod writer;
 
-use pgrx::PgSqlErrorCode;
-
 use crate::logical::catalog::schema_mode;
-use crate::pg::error::{Report, SqlResult};
+use crate::pg::error::SqlResult;
 use crate::pg::{bgworker, server};
 
 /// Whether this is a user's session on a primary. What pg_ha's workers do has happened on another group already.
@@ -37,9 +35,9 @@ fn require_automatic(what: &str) -> SqlResult<()> {
     if schema_mode::is_automatic() {
         return Ok(());
     }
-    Err(Report::new(
-        PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-        format!("cannot {what} in schema mode manual"),
+    Err(report!(
+        ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+        "cannot {what} in schema mode manual"
     )
     .detail("It needs subscriptions between all groups, and the same tables on each.")
     .hint("Run ha.set_schema_mode('automatic') first."))

@@ -4,14 +4,13 @@ use std::time::Duration;
 
 use pg_ha_model::{Lsn, NodeId};
 use pg_ha_replication::consistency::position::Position;
-use pgrx::PgSqlErrorCode as Code;
 
 use super::deadlock::{Awaited, DeadlockCheck};
 use crate::logical::catalog::{origins, worker_config};
 use crate::logical::ddl::privileged;
 use crate::logical::wait::position;
 use crate::node::local::require_origin;
-use crate::pg::error::{Report, SqlResult};
+use crate::pg::error::SqlResult;
 use crate::pg::origin::Origin;
 use crate::pg::{server, spi, wal};
 
@@ -79,7 +78,7 @@ pub(crate) fn commit_position() -> SqlResult<String> {
 /// Returns false after the timeout.
 pub(crate) fn wait_for_position(text: &str, timeout: Option<Duration>) -> SqlResult<bool> {
     let invalid = |detail: String| {
-        Report::new(Code::ERRCODE_INVALID_PARAMETER_VALUE, "invalid commit position")
+        report!(ERRCODE_INVALID_PARAMETER_VALUE, "invalid commit position")
             .detail(detail)
             .hint("Pass what ha.commit_position() has returned in this database, on a node of the same cluster.")
     };

@@ -2,7 +2,6 @@
 //!
 //! Those look at the settings when they run, and otherwise do what the server's functions do.
 
-use pgrx::PgSqlErrorCode as Code;
 use pgrx::pg_sys::{self, Oid};
 
 use super::advisory::{self, Function};
@@ -10,7 +9,7 @@ use super::{is_session, notify};
 use crate::guc;
 use crate::logical::catalog::write_sets;
 use crate::node::release::has_catalog;
-use crate::pg::error::{Report, SqlResult};
+use crate::pg::error::SqlResult;
 use crate::pg::{permissions, redirect, server};
 
 /// False if no call is to be redirected for certain. Raises nothing.
@@ -57,9 +56,10 @@ pub(crate) fn require_privilege(original: Oid) -> SqlResult<()> {
     if permissions::may_execute(original) {
         Ok(())
     } else {
-        Err(Report::new(
-            Code::ERRCODE_INSUFFICIENT_PRIVILEGE,
-            format!("permission denied for function {}", redirect::name_of(original)),
+        Err(report!(
+            ERRCODE_INSUFFICIENT_PRIVILEGE,
+            "permission denied for function {}",
+            redirect::name_of(original)
         ))
     }
 }
@@ -84,7 +84,7 @@ pub(crate) fn function_called(function: Oid) {
         } else {
             "Run ALTER EXTENSION pg_ha UPDATE."
         };
-        Report::new(Code::ERRCODE_FEATURE_NOT_SUPPORTED, format!("cannot make this call of {}() reach other groups", redirect::name_of(function)))
+        report!(ERRCODE_FEATURE_NOT_SUPPORTED, "cannot make this call of {}() reach other groups", redirect::name_of(function))
             .detail("That is not possible in a constraint, a trigger's WHEN, a parameter's default, or an argument of CALL or EXECUTE.")
             .hint(hint)
             .raise();

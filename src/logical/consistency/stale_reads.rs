@@ -163,10 +163,7 @@ fn no_lease(set: &WriteSet) -> Report {
     }
     let holder = catalog::holder_name(set.id)
         .map(|name| format!(" Group \"{name}\" has the token, as far as this group knows."));
-    Report::new(
-        Code::ERRCODE_LOCK_NOT_AVAILABLE,
-        message,
-    )
+    report!(ERRCODE_LOCK_NOT_AVAILABLE, message)
     .detail(format!(
         "This group may lack acknowledged commits, and \"ha.stale_reads\" is \"error\".{}",
         holder.unwrap_or_default()

@@ -1,12 +1,11 @@
 //! What an entry changes in pg_ha's own catalog, in the same way on its origin and on the other nodes.
 
-use pgrx::PgSqlErrorCode as Code;
 use pgrx::pg_sys::Oid;
 
 use super::{private, refusal, sets};
 use crate::logical::catalog::ddl_log::{self, Action, POSITION_MESSAGE, Run, TableName};
 use crate::logical::catalog::{repset_tables, schema_mode};
-use crate::pg::error::{Report, SqlResult};
+use crate::pg::error::SqlResult;
 use crate::pg::{origin, relation, server, session};
 
 /// Does what an entry without a statement says, on its origin and on the other nodes.
@@ -34,9 +33,9 @@ pub(crate) fn announce_position() {
 
 pub(super) fn find_table((schema, name): &TableName) -> SqlResult<Oid> {
     session::find_relation(schema, name).ok_or_else(|| {
-        Report::new(
-            Code::ERRCODE_UNDEFINED_TABLE,
-            format!("table \"{schema}.{name}\" does not exist"),
+        report!(
+            ERRCODE_UNDEFINED_TABLE,
+            "table \"{schema}.{name}\" does not exist"
         )
     })
 }

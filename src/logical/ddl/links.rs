@@ -4,8 +4,6 @@
 use std::cell::Cell;
 use std::time::{Duration, Instant};
 
-use pgrx::PgSqlErrorCode as Code;
-
 use super::protocol::{Reply, Request};
 use super::waits::Deadline;
 use crate::guc;
@@ -89,9 +87,10 @@ pub(crate) fn await_everywhere(position: i64) {
     with(|links| {
         for link in links {
             if let Err(error) = link.ask_until(&Request::Await { position }, &mut deadline) {
-                Report::new(
-                    Code::ERRCODE_WARNING,
-                    format!("group \"{}\" has not applied the change yet", link.group),
+                report!(
+                    ERRCODE_WARNING,
+                    "group \"{}\" has not applied the change yet",
+                    link.group
                 )
                 .detail(error.detail_text().unwrap_or(error.message()))
                 .hint("Run no DDL there until ha.schema_mode() shows the new mode.")
@@ -239,9 +238,10 @@ impl Link {
     }
 
     pub(crate) fn unexpected(&self) -> Report {
-        Report::new(
-            Code::ERRCODE_PROTOCOL_VIOLATION,
-            format!("received an unexpected reply from group \"{}\"", self.group),
+        report!(
+            ERRCODE_PROTOCOL_VIOLATION,
+            "received an unexpected reply from group \"{}\"",
+            self.group
         )
         .hint("Install the same version of pg_ha on all nodes.")
     }
@@ -307,9 +307,9 @@ impl Call for Request {
     const FUNCTION: &str = "ddl_request";
 
     fn invalid(_: serde_json::Error) -> Report {
-        Report::new(
-            Code::ERRCODE_PROTOCOL_VIOLATION,
-            "received an unexpected reply from another group",
+        report!(
+            ERRCODE_PROTOCOL_VIOLATION,
+            "received an unexpected reply from another group"
         )
         .hint("Install the same version of pg_ha on all nodes.")
     }

@@ -37,7 +37,6 @@ pub(crate) use origin::{
     capture, entries, expressions, extension, lock, rebuilds, replica_triggers, rules, shared_objects,
     uncaptured, unlogged,
 };
-use pgrx::PgSqlErrorCode as Code;
 pub(crate) use replay::{freezer, jobs, local_views, lost, skip, trial};
 pub(crate) use serving::commit_check;
 pub(crate) use serving::requests::serve;
@@ -58,16 +57,16 @@ pub(crate) fn privileged<R>(work: impl FnOnce() -> SqlResult<R>) -> SqlResult<R>
 
 fn local_identity() -> SqlResult<Identity> {
     identity::current()?.ok_or_else(|| {
-        Report::new(Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE, "cannot replicate DDL because this server is not a node")
+        report!(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE, "cannot replicate DDL because this server is not a node")
             .detail("The database is in schema mode automatic, but the server has no identity. It may be a copy of a node.")
             .hint("If it is the node, run ha.rejoin(). Otherwise run: SELECT ha.ddl_start_at(0, 'manual')")
     })
 }
 
 fn freeze_lost() -> Report {
-    Report::new(
-        Code::ERRCODE_T_R_SERIALIZATION_FAILURE,
-        "lost the freeze of another group during DDL",
+    report!(
+        ERRCODE_T_R_SERIALIZATION_FAILURE,
+        "lost the freeze of another group during DDL"
     )
     .detail("That group may have changed the tables that this transaction alters.")
     .hint("Retry the transaction.")
@@ -75,12 +74,9 @@ fn freeze_lost() -> Report {
 
 /// The error for a statement that cannot be replicated.
 fn refusal(what: &str, detail: impl Into<String>, hint: impl Into<String>) -> Report {
-    Report::new(
-        Code::ERRCODE_FEATURE_NOT_SUPPORTED,
-        format!("cannot replicate {what}"),
-    )
-    .detail(detail)
-    .hint(hint)
+    report!(ERRCODE_FEATURE_NOT_SUPPORTED, "cannot replicate {what}")
+        .detail(detail)
+        .hint(hint)
 }
 
 /// The advice for a statement that can only be run by hand.

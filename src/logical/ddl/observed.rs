@@ -147,13 +147,7 @@ impl Observed {
                     bool_or(oid >= 16384 OR proname = 'current_setting') \
                FROM pg_proc WHERE oid = ANY ($1) HAVING count(*) > 0",
             &[self.functions.clone().into()],
-            |row| {
-                Ok(Dependence {
-                    is_possible: row.get(1)?,
-                    is_declared: row.get(2)?,
-                    on_settings: row.get(3)?,
-                })
-            },
+            columns!(Dependence: is_possible, is_declared, on_settings),
         )?;
         Ok(found.unwrap_or_default())
     }

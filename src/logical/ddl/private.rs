@@ -4,7 +4,6 @@ use std::cell::{Cell, RefCell};
 use std::collections::HashSet;
 
 use pg_ha_replication::residency::names_only_objects;
-use pgrx::PgSqlErrorCode as Code;
 use pgrx::pg_sys::Oid;
 
 use super::observed::{CONSTRAINTS, Observed};
@@ -18,7 +17,7 @@ use crate::logical::catalog::ddl_log::{Entry, Run};
 use crate::logical::catalog::repset_tables::{self, DEFAULT, Member};
 use crate::logical::catalog::residency::{self, Change, Share};
 use crate::logical::catalog::{dormancy, membership, schema_mode};
-use crate::pg::error::{Report, SqlResult};
+use crate::pg::error::SqlResult;
 use crate::pg::lock::TableLock;
 use crate::pg::run_as::Operation;
 use crate::pg::{self, relation, server, session, spi, storage, systable};
@@ -74,15 +73,12 @@ pub(crate) fn keep(table: Oid, share: &Share) -> SqlResult<()> {
 /// [`keep`], with the reason for the user.
 pub(crate) fn keep_because(table: Oid, share: &Share, reason: &str) -> SqlResult<()> {
     let name = relation::label(table);
-    Report::new(
-        Code::ERRCODE_SUCCESSFUL_COMPLETION,
-        format!("relation \"{name}\" is {share}"),
-    )
-    .detail(format!(
-        "{reason} Other groups do not get the private rows of this one."
-    ))
-    .hint("To change that, call ha.table_set_residency().")
-    .notice();
+    report!(ERRCODE_SUCCESSFUL_COMPLETION, "relation \"{name}\" is {share}")
+        .detail(format!(
+            "{reason} Other groups do not get the private rows of this one."
+        ))
+        .hint("To change that, call ha.table_set_residency().")
+        .notice();
     residency::store(table, share)
 }
 
@@ -257,7 +253,7 @@ pub(super) fn require_checkable(observed: &Observed) -> SqlResult<()> {
             observed.of_class(CONSTRAINTS).into(),
             observed.relations.clone().into(),
         ],
-        |row| Ok((row.get(1)?, row.get(2)?)),
+        columns!(_, _),
     )?;
     for (child, parent) in pairs {
         let written = if has_shared_writes(parent) && is_private(child) && !is_new(child) {

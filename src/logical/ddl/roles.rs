@@ -9,7 +9,6 @@ use std::time::{Duration, Instant};
 
 use pg_ha_model::Millis;
 use pg_ha_replication::ddl::roles::RoleClasses;
-use pgrx::PgSqlErrorCode as Code;
 
 use super::links;
 use super::protocol::{Reply, Request};
@@ -151,9 +150,9 @@ pub(super) fn lock(roles: &RoleClasses) -> SqlResult<()> {
 }
 
 fn concurrent_change(group: &str) -> Report {
-    Report::new(
-        Code::ERRCODE_T_R_SERIALIZATION_FAILURE,
-        "could not change role due to concurrent change in another group",
+    report!(
+        ERRCODE_T_R_SERIALIZATION_FAILURE,
+        "could not change role due to concurrent change in another group"
     )
     .detail(format!(
         "A session of group \"{group}\" is changing it in another database."

@@ -3,13 +3,12 @@
 //!
 //! A table that the user has given a column list or a row filter, or has taken out of both sets, is left alone.
 
-use pgrx::PgSqlErrorCode;
 use pgrx::pg_sys::Oid;
 
 use super::transaction;
 use crate::logical::catalog::repset_tables::{self as members, DEFAULT, Member};
 use crate::logical::catalog::{extensions, membership, schema_mode};
-use crate::pg::error::{Report, SqlResult};
+use crate::pg::error::SqlResult;
 use crate::pg::relation::{self, Relation};
 use crate::pg::{server, spi};
 
@@ -24,7 +23,7 @@ pub(crate) fn add_all_tables() -> SqlResult<Vec<Oid>> {
            FROM pg_catalog.pg_class c \
           WHERE c.relkind IN ('r', 'p') AND c.oid >= 16384 AND NOT c.relispartition ORDER BY 1",
         &[],
-        |row| Ok((row.get(1)?, row.get(2)?)),
+        columns!(_, _),
     )?;
     members::without_event_triggers(|| {
         tables
@@ -44,7 +43,7 @@ pub(crate) fn assign_keyless_tables() -> SqlResult<()> {
         "SELECT t.relation::oid, bool_or(t.set_id NOT IN ($1, $2) AND (s.replicate_update OR s.replicate_delete)) \
            FROM ha.replication_set_tables t JOIN ha.replication_sets s USING (set_id) GROUP BY 1 ORDER BY 1",
         &[DEFAULT.into(), INSERT_ONLY.into()],
-        |row| Ok((row.get(1)?, row.get(2)?)),
+        columns!(_, _),
     )?;
     for (oid, is_in_own_set) in tables {
         let Some(table) = relation::by_oid(oid)? else {
@@ -55,12 +54,10 @@ pub(crate) fn assign_keyless_tables() -> SqlResult<()> {
         }
         assign(oid, false)?;
         if !is_covered && (is_in_own_set || members::contains(DEFAULT, oid)?) {
-            Report::new(
-                PgSqlErrorCode::ERRCODE_WARNING,
-                format!(
-                    "updates and deletes of table {} are no longer replicated",
-                    table.quoted()
-                ),
+            report!(
+                ERRCODE_WARNING,
+                "updates and deletes of table {} are no longer replicated",
+                table.quoted()
             )
             .detail("In schema mode manual they need a primary key or a replica identity.")
             .hint("Add a primary key, or set REPLICA IDENTITY using ALTER TABLE.")

@@ -17,9 +17,7 @@ const SCHEMAS: &str = "SELECT oid FROM pg_namespace WHERE starts_with(nspname, '
 
 fn read_objects(sql: &str, objects: &[Object]) -> SqlResult<Vec<Object>> {
     let (classes, oids): (Vec<Oid>, Vec<Oid>) = objects.iter().copied().unzip();
-    Ok(spi::read(sql, &[classes.into(), oids.into()], |row| {
-        Ok((row.get(1)?, row.get(2)?))
-    })?)
+    Ok(spi::read(sql, &[classes.into(), oids.into()], columns!(_, _))?)
 }
 
 /// Whether any session has a temporary object in this database.

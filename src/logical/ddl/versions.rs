@@ -4,7 +4,6 @@ use std::borrow::Cow;
 use std::time::Duration;
 
 use pg_ha_model::sql::keywords;
-use pgrx::PgSqlErrorCode as Code;
 
 use crate::logical::catalog::ddl_log::{Action, Entry};
 use crate::pg::error::{Report, SqlResult, sqlstate_text};
@@ -50,9 +49,9 @@ pub(super) fn require_same_meaning(entry: &Entry) -> SqlResult<()> {
         && !entry.superuser
         && self_grant.is_some_and(|it| !it.is_empty())
     {
-        return Err(Report::new(
-            Code::ERRCODE_FEATURE_NOT_SUPPORTED,
-            "createrole_self_grant has no effect",
+        return Err(report!(
+            ERRCODE_FEATURE_NOT_SUPPORTED,
+            "createrole_self_grant has no effect"
         )
         .detail("PostgreSQL 15 needs a GRANT of the new role instead."));
     }
@@ -64,8 +63,7 @@ pub(super) fn require_same_meaning(entry: &Entry) -> SqlResult<()> {
     };
     let (older, newer) = (origin.min(own()), origin.max(own()));
     let message = format!("{word} is a name in PostgreSQL {older}, but a keyword in PostgreSQL {newer}");
-    Err(Report::new(Code::ERRCODE_FEATURE_NOT_SUPPORTED, message)
-        .detail("In double quotes it is a name in both."))
+    Err(report!(ERRCODE_FEATURE_NOT_SUPPORTED, message).detail("In double quotes it is a name in both."))
 }
 
 /// A concurrent CREATE INDEX of another version as a plain one, which a trial can roll back.

@@ -12,7 +12,7 @@ use pgrx::pg_sys::Oid;
 use crate::guc;
 use crate::logical::catalog::{ddl_locks, worker_config};
 use crate::logical::group_link;
-use crate::pg::error::{Report, SqlResult};
+use crate::pg::error::SqlResult;
 use crate::pg::lock::{self, TableLock};
 use crate::pg::{bgworker, latch, server, session, spi, subxact};
 use crate::shmem::{freeze, subscription};
@@ -96,21 +96,15 @@ impl Deadline {
             .is_some_and(|limit| self.began.elapsed() >= limit)
         {
             let message = "canceling statement due to statement timeout";
-            return Err(Report::new(Code::ERRCODE_QUERY_CANCELED, message).detail(detail()));
+            return Err(report!(ERRCODE_QUERY_CANCELED, message).detail(detail()));
         }
         match self.budget.check(wait, self.began.elapsed()) {
             Verdict::Continue => {}
-            Verdict::Notify => Report::new(
-                Code::ERRCODE_SUCCESSFUL_COMPLETION,
-                "the statement is still waiting",
-            )
-            .detail(detail())
-            .notice(),
+            Verdict::Notify => report!(ERRCODE_SUCCESSFUL_COMPLETION, "the statement is still waiting")
+                .detail(detail())
+                .notice(),
             Verdict::Stop => {
-                let error = Report::new(
-                    Code::ERRCODE_LOCK_NOT_AVAILABLE,
-                    "canceling statement due to DDL lock timeout",
-                )
+                let error = report!(ERRCODE_LOCK_NOT_AVAILABLE, "canceling statement due to DDL lock timeout")
                 .detail(detail())
                 .hint(match wait {
                     Wait::Lock => "Look for long transactions in pg_stat_activity of that group. Try again, or raise ha.ddl_lock_timeout.",
@@ -163,7 +157,7 @@ pub(super) fn require_not_blocking(only: Option<i32>) -> SqlResult<()> {
     if ddl_locks::blocked_by(server::process_id(), appliers.collect())?.is_empty() {
         return Ok(());
     }
-    Err(Report::new(Code::ERRCODE_T_R_DEADLOCK_DETECTED, "deadlock detected")
+    Err(report!(ERRCODE_T_R_DEADLOCK_DETECTED, "deadlock detected")
         .detail("The statement must wait for changes of other nodes, which wait for locks of this transaction.")
         .hint("Retry the transaction. It helps to run DDL before the transaction changes rows, or in one of its own."))
 }

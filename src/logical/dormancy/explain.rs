@@ -3,7 +3,6 @@
 use pg_ha_join::checks::{self, Finding, some_of};
 use pg_ha_replication::dump_script::column_order;
 use pg_ha_replication::interleave::NO_STRIDE;
-use pgrx::PgSqlErrorCode as Code;
 
 use super::step;
 use crate::guc;
@@ -15,7 +14,7 @@ use crate::logical::sequence::lone;
 use crate::node::local::local_node;
 use crate::node::peer::groups;
 use crate::node::{capacity, prerequisites};
-use crate::pg::error::{Report, SqlResult};
+use crate::pg::error::SqlResult;
 use crate::pg::{spi, subxact};
 
 /// A sequence with fewer values left than this for each group is shown with their number.
@@ -47,9 +46,9 @@ fn consequence(effect: &str, description: impl Into<String>, object: Option<Stri
 pub(crate) fn require_joinable() -> SqlResult<()> {
     let partitions = unlogged_partitions()?;
     if !partitions.is_empty() {
-        return Err(Report::new(
-            Code::ERRCODE_WRONG_OBJECT_TYPE,
-            "cannot replicate a table that has an unlogged partition",
+        return Err(report!(
+            ERRCODE_WRONG_OBJECT_TYPE,
+            "cannot replicate a table that has an unlogged partition"
         )
         .detail(format!("This concerns {}.", some_of(&partitions)))
         .hint(UNLOGGED_ADVICE));
@@ -68,7 +67,7 @@ pub(crate) fn require_same_results() -> SqlResult<()> {
         return Ok(());
     }
     let message = "cannot replicate the order of a table's columns";
-    Err(Report::new(Code::ERRCODE_FEATURE_NOT_SUPPORTED, message)
+    Err(report!(ERRCODE_FEATURE_NOT_SUPPORTED, message)
         .detail(format!("This concerns {}. {ORDER_HARM}", some_of(&tables)))
         .hint(ORDER_ADVICE))
 }
@@ -176,13 +175,11 @@ pub(crate) fn join() -> SqlResult<Vec<Consequence>> {
         found.push(consequence("changes", ddl, None));
     }
     found.extend(subxact::run_and_unlock(|| {
-        spi::read(include_str!("explain.sql"), &[], |row| {
-            Ok(Consequence {
-                effect: row.get(1)?,
-                description: row.get(2)?,
-                object: row.maybe(3)?,
-            })
-        })
+        spi::read(
+            include_str!("explain.sql"),
+            &[],
+            columns!(Consequence: effect, description, object),
+        )
     })?);
     for relation in subxact::run_and_unlock(derived::undeclared)?.unwrap_or_default() {
         let description =

@@ -11,7 +11,6 @@ pub(crate) mod step;
 use std::time::{Duration, Instant};
 
 use pg_ha_join::lock_wait::{self, LockWait, SHORT_TRANSACTION};
-use pgrx::PgSqlErrorCode as Code;
 use pgrx::pg_sys;
 
 use self::batch::Extent;
@@ -91,7 +90,7 @@ pub(crate) fn dissolve() -> SqlResult<()> {
     let had_strict_tables = privileged(write_sets::are_in_use)?;
     reach(Goal::Dissolve, guc::ddl_lock_timeout(), &|| Ok(()))?;
     if had_strict_tables {
-        Report::new(Code::ERRCODE_WARNING, "all tables have the consistency level eventual again")
+        report!(ERRCODE_WARNING, "all tables have the consistency level eventual again")
             .detail("That makes no difference to one group.")
             .hint("Before another group joins, set the levels again with ha.set_consistency() or ha.table_set_consistency().")
             .warn();
@@ -100,10 +99,7 @@ pub(crate) fn dissolve() -> SqlResult<()> {
                    ORDER BY 1";
     let chosen: Vec<String> = privileged(|| Ok(spi::read(chosen, &[], |row| row.get(1))?))?;
     if !chosen.is_empty() {
-        Report::new(
-            Code::ERRCODE_SUCCESSFUL_COMPLETION,
-            "tables keep the replication sets and merge rules that were chosen for them",
-        )
+        report!(ERRCODE_SUCCESSFUL_COMPLETION, "tables keep the replication sets and merge rules that were chosen for them")
         .detail(format!("This concerns {}.", pg_ha_join::checks::some_of(&chosen)))
         .hint("Remove those with ha.repset_remove_table(), ha.column_set_merge() and ha.replicate_large_objects(false).")
         .notice();
@@ -116,7 +112,7 @@ fn reach(goal: Goal, timeout: Duration, go_on: &dyn Fn() -> SqlResult<()>) -> Sq
     require_updated_primary(goal.action())?;
     if session::is_read_only() {
         let message = format!("cannot {} in a read-only transaction", goal.action());
-        return Err(Report::new(Code::ERRCODE_READ_ONLY_SQL_TRANSACTION, message));
+        return Err(report!(ERRCODE_READ_ONLY_SQL_TRANSACTION, message));
     }
     let local = privileged(require_local_node)?;
     let mut own_server = None;
@@ -158,12 +154,11 @@ fn reach(goal: Goal, timeout: Duration, go_on: &dyn Fn() -> SqlResult<()>) -> Sq
                     (request.wait, progressed) = (wait.get(), Instant::now());
                 }
                 if progressed.elapsed() >= timeout {
-                    return Err(Report::new(
-                        Code::ERRCODE_LOCK_NOT_AVAILABLE,
-                        format!("could not {}", goal.action()),
-                    )
-                    .detail(reason)
-                    .hint("Try again when that has ended. ha.cluster_state() shows the state meanwhile."));
+                    return Err(report!(ERRCODE_LOCK_NOT_AVAILABLE, "could not {}", goal.action())
+                        .detail(reason)
+                        .hint(
+                            "Try again when that has ended. ha.cluster_state() shows the state meanwhile.",
+                        ));
                 }
                 // The application may lock its tables in another order than that of their OIDs.
                 request.first.retain(|known| Some(*known) != relation);

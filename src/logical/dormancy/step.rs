@@ -4,7 +4,6 @@
 use std::time::Duration;
 
 use pg_ha_join::lock_wait::{self, Holder};
-use pgrx::PgSqlErrorCode as Code;
 use pgrx::pg_sys::Oid;
 use serde::{Deserialize, Serialize};
 
@@ -80,12 +79,9 @@ impl Call for Request {
     const FUNCTION: &str = "dormancy_step";
 
     fn invalid(error: serde_json::Error) -> Report {
-        Report::new(
-            Code::ERRCODE_INVALID_PARAMETER_VALUE,
-            "invalid request for a step",
-        )
-        .detail(sentence(&error.to_string()))
-        .hint("Call ha.cluster_create() or ha.cluster_dissolve() instead.")
+        report!(ERRCODE_INVALID_PARAMETER_VALUE, "invalid request for a step")
+            .detail(sentence(&error.to_string()))
+            .hint("Call ha.cluster_create() or ha.cluster_dissolve() instead.")
     }
 }
 
@@ -258,9 +254,9 @@ fn make_plain(table: Oid) -> SqlResult<()> {
 
 fn require_alone() -> SqlResult<()> {
     let refusal = |reason: &str| {
-        Report::new(
-            Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-            format!("cannot dissolve the cluster while {reason}"),
+        report!(
+            ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+            "cannot dissolve the cluster while {reason}"
         )
     };
     let others = groups::others()?;

@@ -355,7 +355,7 @@ pub(super) fn relations_to_analyze(source: &Inventory) -> SqlResult<Vec<(String,
             source.populated_views.clone().into(),
             source.copied_views.clone().into(),
         ],
-        |row| Ok((row.get(1)?, row.get(2)?)),
+        columns!(_, _),
     )?)
 }
 

@@ -27,9 +27,9 @@ pub(super) fn require_copyable(source: &Inventory) -> SqlResult<()> {
         .iter()
         .find(|name| UNSUPPORTED.contains(&name.as_str()))
     {
-        return Err(Report::new(
-            Code::ERRCODE_FEATURE_NOT_SUPPORTED,
-            format!("cannot join a database that has extension \"{name}\""),
+        return Err(report!(
+            ERRCODE_FEATURE_NOT_SUPPORTED,
+            "cannot join a database that has extension \"{name}\""
         )
         .detail(WHY_UNSUPPORTED)
         .hint("Drop the extension, or add this server as a standby of the existing group."));
@@ -69,9 +69,9 @@ fn try_out(extension: &ExtensionMembers) -> SqlResult<()> {
         .iter()
         .map(|(kind, relation)| format!("ALTER EXTENSION {name} DROP {kind} {relation};"))
         .collect();
-    Err(Report::new(
-        Code::ERRCODE_FEATURE_NOT_SUPPORTED,
-        format!("cannot copy relations that were added to extension {name}"),
+    Err(report!(
+        ERRCODE_FEATURE_NOT_SUPPORTED,
+        "cannot copy relations that were added to extension {name}"
     )
     .detail(format!(
         "Neither its script nor pg_dump creates {}.",

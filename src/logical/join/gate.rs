@@ -10,8 +10,8 @@ use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::{Acquire, Relaxed};
 
 use pg_ha_join::step::Step;
+use pgrx::pg_sys;
 use pgrx::pg_sys::NodeTag::*;
-use pgrx::{PgSqlErrorCode, pg_sys};
 
 use crate::group::clients;
 use crate::guc;
@@ -201,7 +201,7 @@ fn stored_step() -> Option<Step> {
 fn refusal_before_move() -> Report {
     let message =
         "cannot write on a group that has joined for a major upgrade, and has not got the clients yet";
-    Report::new(PgSqlErrorCode::ERRCODE_READ_ONLY_SQL_TRANSACTION, message)
+    report!(ERRCODE_READ_ONLY_SQL_TRANSACTION, message)
         .detail("The cluster has no consistency level, so only one of its groups takes writes.")
         .hint("Move the clients with \"pg_ha upgrade\", or let both groups write with ha.set_consistency(). To bring over what the join has left behind, a superuser can SET ha.replicate_ddl = off.")
 }
@@ -212,7 +212,7 @@ fn refusal_after_move() -> Report {
         None => "ha.move_clients() is running.".to_owned(),
     };
     let message = "cannot write on a node whose clients were moved to another group";
-    Report::new(PgSqlErrorCode::ERRCODE_READ_ONLY_SQL_TRANSACTION, message)
+    report!(ERRCODE_READ_ONLY_SQL_TRANSACTION, message)
             .detail(detail)
             .hint("Connect to that group or through a router. To move the clients back, call ha.move_clients() there.")
 }
@@ -232,7 +232,7 @@ fn refusal_in(step: Step) -> Report {
             "Wait with ha.wait_for_join(), or connect to another node.",
         ),
     };
-    Report::new(PgSqlErrorCode::ERRCODE_READ_ONLY_SQL_TRANSACTION, message)
+    report!(ERRCODE_READ_ONLY_SQL_TRANSACTION, message)
         .detail(format!("Its state in ha.status_join is \"{}\".", step.state()))
         .hint(hint)
 }

@@ -35,15 +35,12 @@ fn request_timeout() -> Duration {
 
 /// An error of the request or its answer.
 pub(crate) fn invalid(error: serde_json::Error) -> Report {
-    Report::new(
-        Code::ERRCODE_INVALID_PARAMETER_VALUE,
-        "invalid join request or answer",
-    )
-    .detail(format!(
-        "The JSON value is not of the expected form ({:?} error).",
-        error.classify()
-    ))
-    .hint("ha.join_request() is called by other nodes. Install the same version of pg_ha on all of them.")
+    report!(ERRCODE_INVALID_PARAMETER_VALUE, "invalid join request or answer")
+        .detail(format!(
+            "The JSON value is not of the expected form ({:?} error).",
+            error.classify()
+        ))
+        .hint("ha.join_request() is called by other nodes. Install the same version of pg_ha on all of them.")
 }
 
 impl Call for Request {
@@ -89,7 +86,7 @@ impl GroupConnection {
         let found = find_primary::primary(dsn, members, Epoch::default(), interrupts, guc::connect_timeout())
             .map_err(|error| match error {
                 FindPrimaryError::Unreachable(report) | FindPrimaryError::Rejected(report) => report,
-                other => Report::new(Code::ERRCODE_CONNECTION_FAILURE, other.to_string()),
+                other => report!(ERRCODE_CONNECTION_FAILURE, other.to_string()),
             })?;
         let mut member = GroupConnection {
             peer: found.peer,
@@ -98,9 +95,10 @@ impl GroupConnection {
             about: Description::default(),
         };
         if member.response.node.is_none() {
-            return Err(Report::new(
-                Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-                format!("{} is not a node", member.peer.name()),
+            return Err(report!(
+                ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+                "{} is not a node",
+                member.peer.name()
             )
             .detail("The database has the extension, but no node was created in it.")
             .hint("Run in that database: SELECT ha.cluster_create('<name>', '<dsn>');"));

@@ -17,7 +17,6 @@ use pg_ha_join::request::{Request, SequencePosition, SequenceValue};
 use pg_ha_model::Conninfo;
 use pg_ha_model::text::count;
 use pg_ha_router_api::topology::Topology;
-use pgrx::PgSqlErrorCode as Code;
 use serde_json::{Value, json};
 
 use super::contents;
@@ -62,9 +61,9 @@ struct Database {
 pub(crate) fn move_clients(name: String, timeout: Duration, further_dsns: &[String]) -> SqlResult<bool> {
     require_own_transaction("ha.move_clients()")?;
     if session::is_active() {
-        return Err(Report::new(
-            Code::ERRCODE_FEATURE_NOT_SUPPORTED,
-            "cannot call ha.move_clients() through a router",
+        return Err(report!(
+            ERRCODE_FEATURE_NOT_SUPPORTED,
+            "cannot call ha.move_clients() through a router"
         )
         .detail("The move would wait for this session's own transaction.")
         .hint("Connect to the primary's own port."));
@@ -74,17 +73,16 @@ pub(crate) fn move_clients(name: String, timeout: Duration, further_dsns: &[Stri
         .iter()
         .find(|node| node.node_name == name || node.group_name == name)
     else {
-        return Err(Report::new(
-            Code::ERRCODE_UNDEFINED_OBJECT,
-            format!("node \"{name}\" does not exist"),
-        )
-        .detail("No node of that name is known in this database.")
-        .hint("See ha.nodes for the known nodes."));
+        return Err(
+            report!(ERRCODE_UNDEFINED_OBJECT, "node \"{name}\" does not exist")
+                .detail("No node of that name is known in this database.")
+                .hint("See ha.nodes for the known nodes."),
+        );
     };
     if node.group_name == local.group_name {
-        return Err(Report::new(
-            Code::ERRCODE_INVALID_PARAMETER_VALUE,
-            "cannot move clients to their own group",
+        return Err(report!(
+            ERRCODE_INVALID_PARAMETER_VALUE,
+            "cannot move clients to their own group"
         )
         .detail(format!("Node \"{name}\" is in the local group."))
         .hint("Call the function on the primary of the group that serves the clients now."));
@@ -96,7 +94,7 @@ pub(crate) fn move_clients(name: String, timeout: Duration, further_dsns: &[Stri
         let here = GroupConnection::find(dsn, &[], InterruptMode::Interruptible)?;
         if here.name() != local.group_name {
             let message = format!("cannot move the clients of group \"{}\" from here", here.name());
-            return Err(Report::new(Code::ERRCODE_INVALID_PARAMETER_VALUE, message));
+            return Err(report!(ERRCODE_INVALID_PARAMETER_VALUE, message));
         }
         let nodes = here.response.nodes.clone();
         databases.push(Database::open(here, &nodes, to, is_named)?);
@@ -171,7 +169,7 @@ impl Database {
         let (name, theirs) = (here.value(sql, &[])?, there.value(sql, &[])?);
         if theirs != name {
             let message = format!("cannot move clients to a database of another name, \"{theirs}\"");
-            return Err(Report::new(Code::ERRCODE_FEATURE_NOT_SUPPORTED, message)
+            return Err(report!(ERRCODE_FEATURE_NOT_SUPPORTED, message)
                 .detail(format!("The routers' clients ask for \"{name}\"."))
                 .hint("Join the new group from a database of that name."));
         }
@@ -225,7 +223,7 @@ impl Database {
 }
 
 fn timed_out(waiting_for: &str) -> Report {
-    Report::new(Code::ERRCODE_LOCK_NOT_AVAILABLE, "could not move the clients in time")
+    report!(ERRCODE_LOCK_NOT_AVAILABLE, "could not move the clients in time")
         .detail(format!(
             "The call was waiting for {waiting_for}. The clients stay on this group."
         ))
@@ -324,12 +322,10 @@ fn require_fit(here: &GroupConnection, there: &GroupConnection) -> SqlResult<()>
         .moved
         .filter(|moved| moved.group != there.name())
     {
-        return Err(Report::new(
-            Code::ERRCODE_OBJECT_IN_USE,
-            format!(
-                "cannot move the clients while those of another database are on group \"{}\"",
-                moved.group
-            ),
+        return Err(report!(
+            ERRCODE_OBJECT_IN_USE,
+            "cannot move the clients while those of another database are on group \"{}\"",
+            moved.group
         )
         .detail("A router leads to only one other group.")
         .hint("Move these to the same group, or the others back first."));
@@ -337,10 +333,7 @@ fn require_fit(here: &GroupConnection, there: &GroupConnection) -> SqlResult<()>
     let topology: Topology = serde_json::from_value(reports::topology()?).map_err(invalid)?;
     match topology.guests.iter().find(|group| *group != there.name()) {
         None => Ok(()),
-        Some(group) => Err(Report::new(
-            Code::ERRCODE_OBJECT_IN_USE,
-            format!("cannot move the clients while the routers of group \"{group}\" lead here"),
-        )
+        Some(group) => Err(report!(ERRCODE_OBJECT_IN_USE, "cannot move the clients while the routers of group \"{group}\" lead here")
         .detail("A router follows only one move.")
         .hint("Point that group's clients at this group's routers, and stop its servers or turn \"ha.router\" off there.")),
     }
@@ -395,9 +388,9 @@ pub(super) fn require_no_guests(group: &str, survivors: &[GroupConnection]) -> S
     if guests.is_empty() {
         return Ok(());
     }
-    Err(Report::new(
-        Code::ERRCODE_OBJECT_IN_USE,
-        format!("cannot part group \"{group}\" while it serves the clients of another"),
+    Err(report!(
+        ERRCODE_OBJECT_IN_USE,
+        "cannot part group \"{group}\" while it serves the clients of another"
     )
     .detail(format!(
         "These groups have moved their clients to it: {}.",
@@ -416,11 +409,8 @@ pub(crate) fn state() -> Value {
 }
 
 fn concurrent_move() -> Report {
-    Report::new(
-        Code::ERRCODE_OBJECT_IN_USE,
-        "another session is moving the clients",
-    )
-    .hint("Wait for it, and see ha.status_move.")
+    report!(ERRCODE_OBJECT_IN_USE, "another session is moving the clients")
+        .hint("Wait for it, and see ha.status_move.")
 }
 
 /// The handover in shared memory. The routers hold their clients until it is dropped.
@@ -444,11 +434,9 @@ impl Hold {
         let is_closed = |area: &Area| area.router.advance(Handover::Drained, Handover::Closed);
         while !self.0.get().is_some_and(is_closed) {
             if Instant::now() > deadline {
-                return Err(
-                    Report::new(Code::ERRCODE_CANNOT_CONNECT_NOW, "could not drain the routers")
-                        .detail("The controller did not respond. The clients stay on this group.")
-                        .hint("Check the server log, and try again."),
-                );
+                return Err(report!(ERRCODE_CANNOT_CONNECT_NOW, "could not drain the routers")
+                    .detail("The controller did not respond. The clients stay on this group.")
+                    .hint("Check the server log, and try again."));
             }
             latch::pause(POLL_INTERVAL);
         }

@@ -23,7 +23,7 @@ use crate::logical::catalog::join_state;
 use crate::logical::compare::survivors::repair_survivor;
 use crate::node::catalog::{self, Node};
 use crate::node::local::{reject_in_recovery, require_origin};
-use crate::pg::error::{Report, SqlResult};
+use crate::pg::error::SqlResult;
 use crate::pg::latch;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -68,12 +68,10 @@ fn find(name: &str, nodes: &[Node], here: &Description) -> SqlResult<Option<Grou
         return Ok(Some(founder.as_group()));
     }
     if let Some(member) = nodes.iter().find(|node| node.node_name == name) {
-        return Err(Report::new(
-            Code::ERRCODE_WRONG_OBJECT_TYPE,
-            format!(
-                "node \"{name}\" is only a member of group \"{}\"",
-                member.group_name
-            ),
+        return Err(report!(
+            ERRCODE_WRONG_OBJECT_TYPE,
+            "node \"{name}\" is only a member of group \"{}\"",
+            member.group_name
         )
         .detail("ha.node_part() removes a whole group from the cluster.")
         .hint(
@@ -86,12 +84,11 @@ fn find(name: &str, nodes: &[Node], here: &Description) -> SqlResult<Option<Grou
     let mut parted = here.parted.iter().map(|parted| &parted.group);
     match parted.find(|group| group.node_name == name || group.group_name == name) {
         Some(group) => Ok(Some(group.clone())),
-        None => Err(Report::new(
-            Code::ERRCODE_UNDEFINED_OBJECT,
-            format!("node \"{name}\" does not exist"),
-        )
-        .detail("No node of that name is known in this database.")
-        .hint("See ha.nodes for the known nodes.")),
+        None => Err(
+            report!(ERRCODE_UNDEFINED_OBJECT, "node \"{name}\" does not exist")
+                .detail("No node of that name is known in this database.")
+                .hint("See ha.nodes for the known nodes."),
+        ),
     }
 }
 
@@ -118,10 +115,7 @@ fn may_part(group: &str, here: &Description, force: bool) -> SqlResult<bool> {
     };
     match joining {
         None => Ok(true),
-        Some(joining) => Err(Report::new(
-            Code::ERRCODE_OBJECT_IN_USE,
-            format!("cannot part a node while node \"{joining}\" is joining"),
-        )
+        Some(joining) => Err(report!(ERRCODE_OBJECT_IN_USE, "cannot part a node while node \"{joining}\" is joining")
         .detail("The join needs every group of the cluster.")
         .hint(
             "Wait for it, or call ha.node_join_cancel() on that node. If that node is gone for good, part it from \
@@ -145,9 +139,9 @@ fn connect_survivors(nodes: &[Node], target: Option<&Group>, force: bool) -> Sql
         }
     }
     if survivors.is_empty() {
-        return Err(Report::new(
-            Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-            "cannot part the only group of the cluster",
+        return Err(report!(
+            ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+            "cannot part the only group of the cluster"
         )
         .detail("No other group is known and reachable.")
         .hint("To make this server stop being a node, call ha.node_drop()."));
@@ -221,9 +215,9 @@ fn drain(
     deadline: Option<Instant>,
 ) -> SqlResult<()> {
     let in_time = || match deadline {
-        Some(deadline) if Instant::now() >= deadline => Err(Report::new(
-            Code::ERRCODE_LOCK_NOT_AVAILABLE,
-            "they did not arrive within ha.connect_timeout",
+        Some(deadline) if Instant::now() >= deadline => Err(report!(
+            ERRCODE_LOCK_NOT_AVAILABLE,
+            "they did not arrive within ha.connect_timeout"
         )),
         _ => Ok(()),
     };
@@ -236,9 +230,10 @@ fn drain(
         in_time()?;
         if notice_at.take_if(|at| Instant::now() >= *at).is_some() {
             let writers = count(writers.len(), "transaction", "transactions");
-            Report::new(
-                Code::ERRCODE_SUCCESSFUL_COMPLETION,
-                format!("waiting for {writers} on node \"{}\"", leaver.name()),
+            report!(
+                ERRCODE_SUCCESSFUL_COMPLETION,
+                "waiting for {writers} on node \"{}\"",
+                leaver.name()
             )
             .hint("See pg_stat_activity and pg_prepared_xacts there.")
             .notice();
@@ -283,10 +278,7 @@ fn require_settled(target: &Group, survivors: &mut [GroupConnection]) -> SqlResu
         };
         if subscription.exceptions > 0 {
             let changes = count(subscription.exceptions, "change", "changes");
-            return Err(Report::new(
-                Code::ERRCODE_OBJECT_IN_USE,
-                format!("node \"{name}\" has {changes} of node \"{parting}\" in quarantine"),
-            )
+            return Err(report!(ERRCODE_OBJECT_IN_USE, "node \"{name}\" has {changes} of node \"{parting}\" in quarantine")
             .detail("They could no longer be applied after the part.")
             .hint("Resolve them there with ha.exception_retry() or ha.exception_discard(), and call ha.node_part() again."));
         }
@@ -296,9 +288,9 @@ fn require_settled(target: &Group, survivors: &mut [GroupConnection]) -> SqlResu
                 "prepared transaction",
                 "prepared transactions",
             );
-            Report::new(
-                Code::ERRCODE_WARNING,
-                format!("node \"{name}\" has {prepared} of node \"{parting}\""),
+            report!(
+                ERRCODE_WARNING,
+                "node \"{name}\" has {prepared} of node \"{parting}\""
             )
             .detail("Their outcome will never arrive.")
             .hint("Finish those in pg_prepared_xacts there in the same way on every node.")
@@ -328,12 +320,10 @@ fn even_out_rows(target: &Group, survivors: &mut [GroupConnection]) -> SqlResult
             target.node_name
         );
         if !kept.is_empty() {
-            Report::new(
-                Code::ERRCODE_WARNING,
-                format!(
-                    "{lack}, and cannot copy all tables from node \"{}\"",
-                    source.name()
-                ),
+            report!(
+                ERRCODE_WARNING,
+                "{lack}, and cannot copy all tables from node \"{}\"",
+                source.name()
             )
             .detail(format!(
                 "The two do not exchange these tables whole and in both directions: {}.",
@@ -354,13 +344,13 @@ fn even_out_rows(target: &Group, survivors: &mut [GroupConnection]) -> SqlResult
                     source.name(),
                     count(repaired.rows, "row", "rows")
                 );
-                Report::new(Code::ERRCODE_SUCCESSFUL_COMPLETION, message).notice();
+                report!(ERRCODE_SUCCESSFUL_COMPLETION, message).notice();
             }
         }
         if !tables.is_empty() {
             let copied = count(tables.len(), "table", "tables");
             let message = format!("{lack}, and copies {copied} from node \"{}\"", source.name());
-            Report::new(Code::ERRCODE_SUCCESSFUL_COMPLETION, message).notice();
+            report!(ERRCODE_SUCCESSFUL_COMPLETION, message).notice();
             // A copy waits only briefly for the source to receive the rows that it replaces.
             source.catch_up_with(behind, || Ok(()))?;
         }
@@ -381,9 +371,10 @@ fn even_out_rows(target: &Group, survivors: &mut [GroupConnection]) -> SqlResult
         let uid = target.node_uid.clone();
         let tables: Vec<String> = survivor.ask(&Request::IncompleteCopies { uid })?;
         if !tables.is_empty() {
-            Report::new(
-                Code::ERRCODE_WARNING,
-                format!("node \"{}\" may lack recent changes", survivor.name()),
+            report!(
+                ERRCODE_WARNING,
+                "node \"{}\" may lack recent changes",
+                survivor.name()
             )
             .detail(format!(
                 "It copied these tables from a node that was lagging: {}.",

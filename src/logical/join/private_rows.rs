@@ -4,7 +4,6 @@
 //! private columns hold defaults, which would replace the old group's values.
 
 use pg_ha_join::request::{PartnerStep, Request};
-use pgrx::PgSqlErrorCode as Code;
 use pgrx::pg_sys::Oid;
 
 use super::member::GroupConnection;
@@ -19,9 +18,9 @@ use crate::pg::{relation, server, spi, xact};
 use crate::shmem;
 
 fn refusal(detail: String, hint: &str) -> Report {
-    Report::new(
-        Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-        "cannot take the private rows along",
+    report!(
+        ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+        "cannot take the private rows along"
     )
     .detail(detail)
     .hint(hint)
@@ -35,12 +34,9 @@ pub(crate) fn share(name: &str, dry_run: bool) -> SqlResult<bool> {
         node.group_name != local.group_name && (node.node_name == name || node.group_name == name)
     };
     let other = nodes.iter().find(is_named).ok_or_else(|| {
-        Report::new(
-            Code::ERRCODE_UNDEFINED_OBJECT,
-            format!("no other group has a node \"{name}\""),
-        )
-        .detail("Nothing was changed.")
-        .hint("See ha.nodes for the known nodes.")
+        report!(ERRCODE_UNDEFINED_OBJECT, "no other group has a node \"{name}\"")
+            .detail("Nothing was changed.")
+            .hint("See ha.nodes for the known nodes.")
     })?;
     if !residency::has_rules() {
         return Ok(false);

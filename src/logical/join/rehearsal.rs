@@ -30,7 +30,7 @@ fn try_on(relation: &str, step: impl FnOnce(Oid, &str, bool) -> SqlResult<()>) -
     let (oid, name, is_view): (Oid, String, bool) = spi::read_one(
         "SELECT oid, oid::regclass::text, relkind = 'm' FROM pg_class WHERE oid = $1::regclass",
         &[relation.into()],
-        |row| Ok((row.get(1)?, row.get(2)?, row.get(3)?)),
+        columns!(_, _, _),
     )?
     .ok_or(spi::Error::Null { column: 1 })?;
     server::with_canonical(|| subxact::run_and_unlock(|| step(oid, &name, is_view)))

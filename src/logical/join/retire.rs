@@ -19,7 +19,7 @@ use crate::logical::subscription::{alter, slots, tablesync};
 use crate::node::catalog::{self, Node};
 use crate::node::events::{self, Severity};
 use crate::node::peer::connection::{Peer, Purpose};
-use crate::pg::error::{Report, SqlResult};
+use crate::pg::error::SqlResult;
 use crate::pg::libpq::InterruptMode;
 use crate::pg::{latch, spi, subxact, xact};
 use crate::shmem::{self, subscription};
@@ -42,14 +42,7 @@ fn subscription_to_retired(uid: &str) -> SqlResult<Option<Subscription>> {
     };
     match exceptions::count_pending(subscription.id)? {
         0 => Ok(Some(subscription)),
-        pending => Err(Report::new(
-            Code::ERRCODE_OBJECT_IN_USE,
-            format!(
-                "subscription \"{}\" has {} in quarantine",
-                subscription.name,
-                count(pending, "transaction", "transactions")
-            ),
-        )
+        pending => Err(report!(ERRCODE_OBJECT_IN_USE, "subscription \"{}\" has {} in quarantine", subscription.name, count(pending, "transaction", "transactions"))
         .detail(format!("They could no longer be applied once node \"{}\" has parted.", node.node_name))
         .hint("Resolve them there with ha.exception_retry() or ha.exception_discard(), and call ha.node_part() again.")),
     }
@@ -57,9 +50,9 @@ fn subscription_to_retired(uid: &str) -> SqlResult<Option<Subscription>> {
 
 pub(super) fn retire(group: &Group, local: &Node) -> SqlResult<()> {
     if group.node_uid == local.node_uid {
-        return Err(Report::new(
-            Code::ERRCODE_INVALID_PARAMETER_VALUE,
-            "a group cannot retire itself",
+        return Err(report!(
+            ERRCODE_INVALID_PARAMETER_VALUE,
+            "a group cannot retire itself"
         ));
     }
     catalog::lock()?;
@@ -88,9 +81,10 @@ pub(super) fn detach(uid: &str) -> SqlResult<()> {
         return Ok(());
     };
     if !shmem::stop_subscription(found.id, guc::connect_timeout()) {
-        return Err(Report::new(
-            Code::ERRCODE_OBJECT_IN_USE,
-            format!("workers of subscription \"{}\" are still stopping", found.name),
+        return Err(report!(
+            ERRCODE_OBJECT_IN_USE,
+            "workers of subscription \"{}\" are still stopping",
+            found.name
         )
         .hint("Call ha.node_part() again."));
     }
@@ -225,9 +219,10 @@ fn drop_slot(name: String) -> SqlResult<()> {
 pub(super) fn isolate(local: &Node) -> SqlResult<()> {
     catalog::lock()?;
     let Some(step) = join_state::lock()?.filter(|step| !step.accepts_writes()) else {
-        return Err(Report::new(
-            Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-            format!("node \"{}\" is not parting", local.node_name),
+        return Err(report!(
+            ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+            "node \"{}\" is not parting",
+            local.node_name
         ));
     };
     let existing = subscriptions::all()?;

@@ -7,7 +7,6 @@ use pg_ha_join::request::{Applicant, Description, Request};
 use pg_ha_join::step::Step;
 use pg_ha_model::require_node_release;
 use pg_ha_replication::consistency::token::Token;
-use pgrx::PgSqlErrorCode as Code;
 use serde::Serialize;
 use serde_json::Value;
 
@@ -185,7 +184,7 @@ fn require_reachable(applicant: &Applicant, dsn: &str, local: &Node) -> SqlResul
             catalog.as_deref().unwrap_or_default(),
         )?);
     }
-    Err(Report::new(Code::ERRCODE_INVALID_PARAMETER_VALUE, context)
+    Err(report!(ERRCODE_INVALID_PARAMETER_VALUE, context)
         .detail("From there, the connection string leads to another server.")
         .hint("Pass an address that is valid on all nodes."))
 }
@@ -212,7 +211,7 @@ fn reserve(applicant: &Applicant) -> SqlResult<bool> {
             .iter()
             .any(|other| other.name == *name && other.system_identifier != *system_identifier)
     {
-        return Err(Report::new(Code::ERRCODE_DUPLICATE_OBJECT, format!("node name \"{name}\" is already in use"))
+        return Err(report!(ERRCODE_DUPLICATE_OBJECT, "node name \"{name}\" is already in use")
             .detail("The cluster has a node or group of that name, or one is joining.")
             .hint("Pass another name. If that node is gone for good, remove it with ha.node_part(..., force => true)."));
     }
@@ -244,9 +243,10 @@ fn release(name: &str) -> SqlResult<()> {
 fn take_turn(applicant: &Applicant, local: &Node) -> SqlResult<Option<String>> {
     // This group may have joined after the applicant made its reservations.
     if !reserve(applicant)? {
-        return Err(Report::new(
-            Code::ERRCODE_DUPLICATE_OBJECT,
-            format!("node id {} is already in use", applicant.id),
+        return Err(report!(
+            ERRCODE_DUPLICATE_OBJECT,
+            "node id {} is already in use",
+            applicant.id
         )
         .detail("Another node has taken it since the join began.")
         .hint("Cancel the join with ha.node_join_cancel(), and start it again."));

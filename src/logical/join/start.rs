@@ -7,7 +7,6 @@ use pg_ha_join::plan;
 use pg_ha_join::request::{Applicant, Inventory, Request};
 use pg_ha_join::step::Step;
 use pg_ha_join::terms::{Term, Wish};
-use pgrx::PgSqlErrorCode as Code;
 
 use super::member::{self, GroupConnection, descriptions};
 use super::{contents, terms};
@@ -85,9 +84,10 @@ pub(crate) fn node_join(new: NewJoin) -> SqlResult<i32> {
 
 fn require_empty() -> SqlResult<()> {
     if let Some(node) = local_node()? {
-        return Err(Report::new(
-            Code::ERRCODE_DUPLICATE_OBJECT,
-            format!("this database is already node \"{}\"", node.node_name),
+        return Err(report!(
+            ERRCODE_DUPLICATE_OBJECT,
+            "this database is already node \"{}\"",
+            node.node_name
         )
         .detail("ha.node_join() creates the node itself.")
         .hint("If it is joining, see ha.status_join. Otherwise drop it first with ha.node_drop()."));
@@ -106,10 +106,7 @@ fn require_empty() -> SqlResult<()> {
         .iter()
         .map(|(kind, name)| format!("{kind} {name}"))
         .collect();
-    Err(Report::new(
-        Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-        "cannot join a cluster from a database that is not empty",
-    )
+    Err(report!(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE, "cannot join a cluster from a database that is not empty")
     .detail(format!("It contains {}.", some_of(&names)))
     .hint("Create a database from template0, and run CREATE EXTENSION pg_ha in it. The join copies the cluster's schema."))
 }
@@ -121,9 +118,10 @@ fn first_contact(dsn: &str) -> SqlResult<GroupConnection> {
         .query("SELECT FROM pg_catalog.pg_extension WHERE extname = 'pg_ha'", &[])?
         .is_empty()
     {
-        return Err(Report::new(
-            Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-            format!("{} is not a node", peer.name()),
+        return Err(report!(
+            ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+            "{} is not a node",
+            peer.name()
         )
         .detail("Extension \"pg_ha\" is not installed in that database.")
         .hint("Check dbname in existing_dsn."));
@@ -139,9 +137,9 @@ fn check(members: &mut [GroupConnection], nodes: &[Node], wish: &Wish) -> SqlRes
         .find(|member| member.response.encoding != server::encoding())
     {
         let theirs = &other.response.encoding;
-        return Err(Report::new(
-            Code::ERRCODE_FEATURE_NOT_SUPPORTED,
-            "cannot join a cluster from a database with another encoding",
+        return Err(report!(
+            ERRCODE_FEATURE_NOT_SUPPORTED,
+            "cannot join a cluster from a database with another encoding"
         )
         .detail(format!(
             "Node \"{}\" has {theirs}, and this database has {}.",
@@ -211,10 +209,7 @@ fn reserve(members: &mut [GroupConnection], nodes: &[Node], name: &str, dsn: &st
         }
         taken.insert(id);
     }
-    Err(Report::new(
-        Code::ERRCODE_PROGRAM_LIMIT_EXCEEDED,
-        "all node ids are in use",
-    ))
+    Err(report!(ERRCODE_PROGRAM_LIMIT_EXCEEDED, "all node ids are in use"))
 }
 
 /// Reserves the name and id for a further database, which has those of the node that created the local group.
@@ -230,10 +225,7 @@ fn reserve_own_group(
         if parted.any(|parted| parted.group.node_id == id && parted.group.node_name != name)
             || !try_reserve(members, nodes, (name, id), dsn, &mut BTreeSet::new())?
         {
-            return Err(Report::new(
-                Code::ERRCODE_DUPLICATE_OBJECT,
-                format!("node id {id} is already in use"),
-            )
+            return Err(report!(ERRCODE_DUPLICATE_OBJECT, "node id {id} is already in use")
             .detail(
                 "This server has it in all of its databases, and that cluster has given it to another node.",
             )

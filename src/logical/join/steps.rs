@@ -6,7 +6,6 @@ use pg_ha_join::request::{Inventory, Provider, Request};
 use pg_ha_join::step::{Step, is_transient};
 use pg_ha_join::{checks, plan};
 use pg_ha_model::text::count;
-use pgrx::PgSqlErrorCode as Code;
 use serde_json::json;
 
 use super::member::{self, GroupConnection, descriptions, require_running};
@@ -55,7 +54,7 @@ pub(super) fn queue(attempt: &Attempt) -> SqlResult<()> {
             for member in &mut members {
                 member.send(&Request::YieldTurn { name: name.clone() })?;
             }
-            return Err(Report::new(Code::ERRCODE_LOCK_NOT_AVAILABLE, reason));
+            return Err(report!(ERRCODE_LOCK_NOT_AVAILABLE, reason));
         }
     }
     // Another node may have finished its join since the first look.
@@ -185,12 +184,10 @@ pub(super) fn structure(attempt: &Attempt) -> SqlResult<()> {
 
 fn subscription_to<'m>(subscriber: &'m GroupConnection, group: &str) -> SqlResult<&'m Provider> {
     subscriber.about.provider(group).ok_or_else(|| {
-        Report::new(
-            Code::ERRCODE_UNDEFINED_OBJECT,
-            format!(
-                "node \"{}\" has no subscription to group \"{group}\"",
-                subscriber.name()
-            ),
+        report!(
+            ERRCODE_UNDEFINED_OBJECT,
+            "node \"{}\" has no subscription to group \"{group}\"",
+            subscriber.name()
         )
         .detail("It was dropped during the join.")
         .hint("Cancel the join with ha.node_join_cancel(), and start it again.")
@@ -209,7 +206,7 @@ pub(super) fn copy(attempt: &Attempt) -> SqlResult<()> {
         }
         // A copy that waits for another node says why.
         if let Some(reason) = &subscription.last_error {
-            return Err(Report::new(Code::ERRCODE_LOCK_NOT_AVAILABLE, reason.clone()));
+            return Err(report!(ERRCODE_LOCK_NOT_AVAILABLE, reason.clone()));
         }
         if attempt.state.error.is_some() {
             return Ok(());
@@ -358,10 +355,7 @@ pub(super) fn verify(attempt: &Attempt) -> SqlResult<()> {
         .map(|provider| provider.exceptions)
         .sum();
     if exceptions > 0 {
-        return Err(Report::new(
-            Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-            format!("{} could not be applied on the new node", count(exceptions, "change", "changes")),
-        )
+        return Err(report!(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE, "{} could not be applied on the new node", count(exceptions, "change", "changes"))
         .detail("They are in ha.exceptions. The schema may have changed during the join.")
         .hint("Resolve them with ha.exception_retry() or ha.exception_discard(), or cancel the join and start it again."));
     }

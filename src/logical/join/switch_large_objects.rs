@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use pg_ha_join::checks::{self, some_of};
 use pg_ha_join::request::{LargeObjectDigest, Request};
-use pgrx::PgSqlErrorCode as Code;
 use pgrx::pg_sys::Oid;
 
 use super::member::{self, GroupConnection};
@@ -15,7 +14,7 @@ use crate::logical::sequence;
 use crate::node::catalog;
 use crate::node::local::{require_local_node, require_updated_primary};
 use crate::node::peer::groups;
-use crate::pg::error::{Report, SqlResult};
+use crate::pg::error::SqlResult;
 use crate::pg::{large_object as native, memory, server, spi};
 
 /// The objects in one request to another group, which reads them all.
@@ -60,9 +59,9 @@ pub(crate) fn replicate(enabled: bool, set_name: String) -> SqlResult<i64> {
 /// before the call waited for their writers.
 fn require_read_committed() -> SqlResult<()> {
     match server::setting("transaction_isolation").as_deref() {
-        Some(level @ ("repeatable read" | "serializable")) => Err(Report::new(
-            Code::ERRCODE_FEATURE_NOT_SUPPORTED,
-            "cannot switch the replication of large objects at this isolation level",
+        Some(level @ ("repeatable read" | "serializable")) => Err(report!(
+            ERRCODE_FEATURE_NOT_SUPPORTED,
+            "cannot switch the replication of large objects at this isolation level"
         )
         .detail(format!("The transaction's level is {level}."))
         .hint("Call it after BEGIN ISOLATION LEVEL READ COMMITTED.")),
@@ -74,9 +73,9 @@ fn require_read_committed() -> SqlResult<()> {
 fn require_no_join(members: &[GroupConnection]) -> SqlResult<()> {
     let joining = spi::read_one("SELECT FROM ha.joins WHERE has_turn", &[], |_| Ok(()))?;
     if joining.is_some() || join_state::read()?.is_some_and(|state| !state.step.accepts_writes()) {
-        return Err(Report::new(
-            Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-            "cannot switch the replication of large objects while a node joins or parts",
+        return Err(report!(
+            ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+            "cannot switch the replication of large objects while a node joins or parts"
         )
         .detail("That node would miss the change.")
         .hint("See ha.status_join, and try again on a full member when that has ended."));
@@ -98,17 +97,17 @@ pub(super) fn switch(set_name: Option<&str>) -> SqlResult<()> {
     };
     wrappers::install()?;
     let Some(set) = repsets::by_name(name)? else {
-        return Err(Report::new(
-            Code::ERRCODE_UNDEFINED_OBJECT,
-            format!("replication set \"{name}\" does not exist"),
+        return Err(report!(
+            ERRCODE_UNDEFINED_OBJECT,
+            "replication set \"{name}\" does not exist"
         )
         .detail("Every group sends its large objects through the set of that name.")
         .hint("Create it with ha.repset_create(), or use the set \"default\"."));
     };
     if !(set.actions.insert && set.actions.update && set.actions.delete) {
-        return Err(Report::new(
-            Code::ERRCODE_INVALID_PARAMETER_VALUE,
-            format!("replication set \"{name}\" cannot send large objects"),
+        return Err(report!(
+            ERRCODE_INVALID_PARAMETER_VALUE,
+            "replication set \"{name}\" cannot send large objects"
         )
         .detail("It does not send all of INSERT, UPDATE and DELETE.")
         .hint("Use a set that does, such as \"default\"."));
@@ -174,7 +173,7 @@ fn compare(members: &mut [GroupConnection]) -> SqlResult<Vec<Vec<u32>>> {
             }
         }
         if !different.is_empty() {
-            return Err(Report::new(Code::ERRCODE_DUPLICATE_OBJECT, "the groups have different large objects with the same OID")
+            return Err(report!(ERRCODE_DUPLICATE_OBJECT, "the groups have different large objects with the same OID")
                 .detail(format!("On group \"{}\" this concerns {}.", member.name(), some_of(&different)))
                 .hint("On one of the groups, remove each with lo_unlink(), after copying it to a new OID if you need both. Then try again."));
         }
@@ -200,16 +199,13 @@ fn warn_of_other_sets(set: &str, members: &[GroupConnection]) -> SqlResult<()> {
         );
     }
     if !names.is_empty() {
-        Report::new(
-            Code::ERRCODE_WARNING,
-            "some subscriptions do not receive large objects",
-        )
-        .detail(format!(
-            "These lack replication set \"{set}\": {}.",
-            some_of(&names)
-        ))
-        .hint("Subscribe them to that set, and run ha.sub_resync_table() for ha.large_object_chunks.")
-        .warn();
+        report!(ERRCODE_WARNING, "some subscriptions do not receive large objects")
+            .detail(format!(
+                "These lack replication set \"{set}\": {}.",
+                some_of(&names)
+            ))
+            .hint("Subscribe them to that set, and run ha.sub_resync_table() for ha.large_object_chunks.")
+            .warn();
     }
     Ok(())
 }

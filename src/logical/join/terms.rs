@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use pg_ha_join::request::Request;
 use pg_ha_join::terms::{self, EVENTUAL, Facts, Term, Wish};
-use pgrx::PgSqlErrorCode as Code;
 use pgrx::pg_sys::Oid;
 
 use super::member::{GroupConnection, invalid};
@@ -16,7 +15,7 @@ use crate::logical::ddl::{divergence, lock, sets};
 use crate::logical::dormancy::explain;
 use crate::logical::large_object::{capture, chunks};
 use crate::logical::sequence;
-use crate::pg::error::{Report, SqlResult};
+use crate::pg::error::SqlResult;
 use crate::pg::{relation, server, session, spi};
 
 /// A term may rewrite tables, or read all large objects.
@@ -50,12 +49,11 @@ pub(super) fn store(wish: &Wish) -> SqlResult<()> {
 }
 
 pub(super) fn stored() -> SqlResult<Wish> {
-    let wish = spi::read_one("SELECT consistency, unlogged FROM ha.join_state", &[], |row| {
-        Ok(Wish {
-            consistency: row.maybe(1)?,
-            unlogged: row.maybe(2)?,
-        })
-    })?;
+    let wish = spi::read_one(
+        "SELECT consistency, unlogged FROM ha.join_state",
+        &[],
+        columns!(Wish: consistency, unlogged),
+    )?;
     Ok(wish.unwrap_or_default())
 }
 
@@ -159,7 +157,7 @@ fn in_order_of_keys(mut left: Vec<Oid>) -> SqlResult<Vec<Oid>> {
         "SELECT conrelid, confrelid FROM pg_constraint JOIN pg_class c ON c.oid = confrelid \
           WHERE contype = 'f' AND conrelid <> confrelid AND relpersistence = 'u' AND relkind = 'r'",
         &[],
-        |row| Ok((row.get(1)?, row.get(2)?)),
+        columns!(_, _),
     )?;
     let mut ordered = Vec::new();
     while let Some(next) = left.iter().position(|table| {
@@ -170,9 +168,10 @@ fn in_order_of_keys(mut left: Vec<Oid>) -> SqlResult<Vec<Oid>> {
     }
     match left.first() {
         None => Ok(ordered),
-        Some(table) => Err(Report::new(
-            Code::ERRCODE_INVALID_TABLE_DEFINITION,
-            format!("cannot make table \"{}\" logged", relation::label(*table)),
+        Some(table) => Err(report!(
+            ERRCODE_INVALID_TABLE_DEFINITION,
+            "cannot make table \"{}\" logged",
+            relation::label(*table)
         )
         .detail("Its foreign keys lead to a table that stays unlogged, or in a circle.")
         .hint("Drop such a key, run ALTER TABLE ... SET LOGGED, and add the key again.")),

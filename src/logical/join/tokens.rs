@@ -2,11 +2,10 @@
 
 use pg_ha_join::request::Request;
 use pg_ha_replication::consistency::token::recover;
-use pgrx::PgSqlErrorCode;
 
 use super::member::{self, GroupConnection};
 use crate::logical::catalog::write_sets::{self, State};
-use crate::pg::error::{Report, SqlResult};
+use crate::pg::error::SqlResult;
 
 /// Replaces what an earlier attempt has left.
 pub(super) fn copy(source: &mut GroupConnection) -> SqlResult<()> {
@@ -31,9 +30,9 @@ pub(super) fn recover_lost(survivors: &mut [GroupConnection]) -> SqlResult<()> {
     let names = member::names(survivors);
     let mut providers = survivors.iter().flat_map(|survivor| &survivor.about.providers);
     if let Some(absent) = providers.find(|provider| !names.contains(&provider.group)) {
-        Report::new(
-            PgSqlErrorCode::ERRCODE_WARNING,
-            "the tokens of the parted group cannot be recovered yet",
+        report!(
+            ERRCODE_WARNING,
+            "the tokens of the parted group cannot be recovered yet"
         )
         .detail(format!("Group \"{}\" may have received one.", absent.group))
         .hint("Call ha.node_part() again when that group is back, or part it too.")
@@ -76,7 +75,7 @@ pub(super) fn recover_lost(survivors: &mut [GroupConnection]) -> SqlResult<()> {
                 holder.name(),
                 set.name
             );
-            Report::new(PgSqlErrorCode::ERRCODE_SUCCESSFUL_COMPLETION, message).notice();
+            report!(ERRCODE_SUCCESSFUL_COMPLETION, message).notice();
         }
     }
     Ok(())

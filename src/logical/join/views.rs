@@ -4,12 +4,11 @@ use std::ffi::CStr;
 
 use data_encoding::HEXLOWER;
 use pg_ha_join::request::{Request, ViewRows};
-use pgrx::PgSqlErrorCode as Code;
 use pgrx::pg_sys::Oid;
 
 use super::member::GroupConnection;
 use crate::logical::catalog::{derived, residency, schema_mode};
-use crate::pg::error::{Report, SqlResult};
+use crate::pg::error::SqlResult;
 use crate::pg::{memory, server, spi, storage};
 
 /// The size from which an answer takes no further block.
@@ -31,7 +30,7 @@ fn is_copied(view: Oid) -> SqlResult<bool> {
 /// The names of the views whose rows a new node copies.
 pub(super) fn copied() -> SqlResult<Vec<String>> {
     let mut names = Vec::new();
-    for (view, name) in spi::read(VIEWS, &[], |row| Ok((row.get(1)?, row.get(2)?)))? {
+    for (view, name) in spi::read(VIEWS, &[], columns!(_, _))? {
         names.extend(is_copied(view)?.then_some(name));
     }
     Ok(names)
@@ -44,7 +43,7 @@ pub(super) fn rows(name: &str, mut block: u32) -> SqlResult<ViewRows> {
         Some(view) if is_copied(view)? => view,
         _ => {
             let message = format!("{name} is not a materialized view that a join copies");
-            return Err(Report::new(Code::ERRCODE_WRONG_OBJECT_TYPE, message));
+            return Err(report!(ERRCODE_WRONG_OBJECT_TYPE, message));
         }
     };
     let mut rows = Vec::new();
@@ -72,12 +71,9 @@ pub(super) fn copy(source: &mut GroupConnection, view: Oid, name: &str) -> SqlRe
             view: view_name,
             block,
         })?;
-        let bytes = HEXLOWER.decode(batch.rows.as_bytes()).map_err(|error| {
-            Report::new(
-                Code::ERRCODE_PROTOCOL_VIOLATION,
-                format!("invalid rows of {name}: {error}"),
-            )
-        })?;
+        let bytes = HEXLOWER
+            .decode(batch.rows.as_bytes())
+            .map_err(|error| report!(ERRCODE_PROTOCOL_VIOLATION, "invalid rows of {name}: {error}"))?;
         memory::with_temporary(|| server::with_canonical(|| storage::insert_texts(view, false, &bytes)));
         next = batch.next_block;
     }

@@ -5,14 +5,13 @@ use std::time::{Duration, Instant};
 
 use pg_ha_join::request::Request;
 use pg_ha_join::step::Step;
-use pgrx::PgSqlErrorCode as Code;
 
 use super::member::GroupConnection;
 use crate::logical::catalog::join_state::{self, JoinState};
 use crate::logical::compare::results;
 use crate::node::local::{require_local_node, require_updated_primary};
 use crate::node::{catalog, redaction};
-use crate::pg::error::{Report, SqlResult, sentence};
+use crate::pg::error::{SqlResult, sentence};
 use crate::pg::{bgworker, latch, xact};
 use crate::shmem;
 
@@ -27,9 +26,9 @@ fn latest() -> SqlResult<Option<JoinState>> {
 pub(super) fn require_own_transaction(function: &str) -> SqlResult<()> {
     require_updated_primary(&format!("call {function}"))?;
     if xact::wrote() {
-        return Err(Report::new(
-            Code::ERRCODE_ACTIVE_SQL_TRANSACTION,
-            format!("cannot call {function} in a transaction that has written"),
+        return Err(report!(
+            ERRCODE_ACTIVE_SQL_TRANSACTION,
+            "cannot call {function} in a transaction that has written"
         )
         .detail("It waits for work that cannot begin before this transaction has ended.")
         .hint("Commit first, and call it in a statement of its own."));
@@ -60,9 +59,9 @@ pub(crate) fn wait_for_join(timeout: Option<Duration>) -> SqlResult<bool> {
             Some(state) if state.step.is_joining() || state.step == Step::Release => state,
             other => {
                 let state = other.map_or("canceled", |state| state.step.state());
-                return Err(Report::new(
-                    Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-                    "this node is not joining a cluster",
+                return Err(report!(
+                    ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+                    "this node is not joining a cluster"
                 )
                 .detail(format!("Its state is \"{state}\"."))
                 .hint("Start a join with ha.node_join(), in an empty database."));
@@ -90,7 +89,7 @@ fn warn_of_differences() -> SqlResult<()> {
     for summary in bgworker::with_latest_snapshot(results::summaries)? {
         if !summary.is_ok {
             let message = format!("this node may differ from node \"{}\"", summary.node_name);
-            Report::new(Code::ERRCODE_WARNING, message)
+            report!(ERRCODE_WARNING, message)
                 .detail(sentence(&summary.text))
                 .hint(results::ADVICE)
                 .warn();

@@ -7,7 +7,6 @@
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
-use pgrx::PgSqlErrorCode as Code;
 use serde_json::json;
 
 use super::member::GroupConnection;
@@ -20,7 +19,7 @@ use crate::logical::dormancy;
 use crate::node::catalog::{self, Node};
 use crate::node::events::{self, Severity};
 use crate::node::local::{local_node, require_origin};
-use crate::pg::error::{LastLogged, Report, SqlResult};
+use crate::pg::error::{LastLogged, SqlResult};
 use crate::pg::latch;
 use crate::pg::libpq::InterruptMode;
 
@@ -130,9 +129,9 @@ fn require_progress(join: &Reservation) -> SqlResult<()> {
     if about.group.node_id == join.id && about.join_advances() {
         return Ok(());
     }
-    Err(Report::new(
-        Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-        "it has failed, or cannot reach a group",
+    Err(report!(
+        ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+        "it has failed, or cannot reach a group"
     ))
 }
 

@@ -10,7 +10,6 @@ use std::time::Duration;
 
 use pg_ha_join::request::{Applicant, Group};
 use pg_ha_join::step::{Attempts, Step};
-use pgrx::PgSqlErrorCode as Code;
 use serde_json::json;
 
 use super::member::{self, GroupConnection};
@@ -113,7 +112,7 @@ impl Attempt {
             }
             // Not before the work, which may need to run without a transaction id.
             if join_state::lock()? != Some(self.state.step) {
-                return Err(Report::new(Code::ERRCODE_QUERY_CANCELED, "the join was canceled"));
+                return Err(report!(ERRCODE_QUERY_CANCELED, "the join was canceled"));
             }
             next.map_or(Ok(()), |next| Ok(join_state::set_step(self.local.node_id, next)?))
         })

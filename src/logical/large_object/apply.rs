@@ -3,7 +3,6 @@
 //! It looks at the table, not at the changed row. The result is therefore the same whether rows come from an applier, a
 //! table copy or a repair, and in whichever order.
 
-use pgrx::PgSqlErrorCode as Code;
 use pgrx::pg_sys::Oid;
 use pgrx::pg_sys::XactEvent::{Type as Event, XACT_EVENT_ABORT};
 
@@ -33,10 +32,7 @@ pub(crate) fn on_change(change: Change) -> SqlResult<()> {
         match change {
         Change::Truncate if chunks::is_empty()? => Ok(()),
         // A repair runs in a session.
-        _ if !bgworker::is_own() && !origin::is_unsent() => Err(Report::new(
-            Code::ERRCODE_FEATURE_NOT_SUPPORTED,
-            "cannot change table \"ha.large_object_chunks\" directly",
-        )
+        _ if !bgworker::is_own() && !origin::is_unsent() => Err(report!(ERRCODE_FEATURE_NOT_SUPPORTED, "cannot change table \"ha.large_object_chunks\" directly")
         .detail("Its rows are the large objects of all nodes.")
         .hint("Remove objects with lo_unlink(). To empty the table and keep them, call ha.replicate_large_objects(false).")),
         Change::Truncate => storage::unlink_each(chunks::OBJECTS),
@@ -128,9 +124,9 @@ fn rebuild(object: Oid, is_new: bool) -> SqlResult<()> {
 /// it would lose it for good.
 fn collision(object: Oid) -> Report {
     let number = object.to_u32();
-    Report::new(
-        Code::ERRCODE_DUPLICATE_OBJECT,
-        format!("large object {number} already exists with other contents"),
+    report!(
+        ERRCODE_DUPLICATE_OBJECT,
+        "large object {number} already exists with other contents"
     )
     .detail("Another node has sent an object with that OID, and the local one is not replicated.")
     .hint(format!(

@@ -6,7 +6,6 @@ use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 
 use pg_ha_replication::large_object::candidate_oid;
-use pgrx::PgSqlErrorCode as Code;
 use pgrx::pg_sys::XactEvent::{
     Type as Event, XACT_EVENT_ABORT, XACT_EVENT_PRE_COMMIT, XACT_EVENT_PRE_PREPARE,
 };
@@ -62,10 +61,7 @@ pub(crate) fn require_choice() {
         return;
     }
     if choices::of_writable_groups().is_some_and(|choices| !choices.has_local_large_objects) {
-        Report::new(
-            Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-            "cannot write large objects, because they are not replicated",
-        )
+        report!(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE, "cannot write large objects, because they are not replicated")
         .detail("Other groups would not get the change, and would give the same OIDs to other objects.")
         .hint("As a superuser, turn their replication on with ha.replicate_large_objects(), or declare them local with ha.replicate_large_objects(false).")
         .raise();
@@ -105,9 +101,9 @@ pub(crate) fn choose_oid() -> SqlResult<Option<Oid>> {
 }
 
 fn no_slot() -> Report {
-    Report::new(
-        Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-        "cannot choose an OID for a replicated large object",
+    report!(
+        ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+        "cannot choose an OID for a replicated large object"
     )
     .detail("This group has no sequence slot, so another group could choose the same OID.")
     .hint("Run as a superuser: SELECT ha.replicate_large_objects();")

@@ -6,7 +6,6 @@
 
 use std::cell::Cell;
 
-use pgrx::PgSqlErrorCode;
 use pgrx::pg_sys::Oid;
 
 use super::storage::{self, CHUNK_SIZE};
@@ -127,12 +126,7 @@ pub(crate) fn contents(object: Oid) -> SqlResult<Contents> {
                    FROM (SELECT 0 UNION SELECT {} FROM pg_largeobject page WHERE loid = $1) c (n)) d (n, digest)",
         storage::chunk_of_page()
     );
-    let found = spi::read_one(&query, &[object.into()], |row| {
-        Ok(Contents {
-            numbers: row.get(1)?,
-            digest: row.get(2)?,
-        })
-    })?;
+    let found = spi::read_one(&query, &[object.into()], columns!(Contents: numbers, digest))?;
     Ok(found.ok_or(spi::Error::Null { column: 1 })?)
 }
 
@@ -187,12 +181,10 @@ pub(super) fn store(object: Oid) -> SqlResult<()> {
 }
 
 pub(super) fn concurrent_update(object: Oid) -> Report {
-    Report::new(
-        PgSqlErrorCode::ERRCODE_T_R_SERIALIZATION_FAILURE,
-        format!(
-            "could not change large object {} due to concurrent update",
-            object.to_u32()
-        ),
+    report!(
+        ERRCODE_T_R_SERIALIZATION_FAILURE,
+        "could not change large object {} due to concurrent update",
+        object.to_u32()
     )
     .detail("Another transaction has created, replicated or removed it meanwhile.")
     .hint("Retry the transaction.")

@@ -57,14 +57,14 @@ pub(super) fn write_differences(object: Oid) -> SqlResult<bool> {
             AND c.digest = (SELECT h.digest FROM ha.large_object_chunks h WHERE h.large_object = $1 AND h.chunk = 0) \
           ORDER BY 1",
         &[object.into()],
-        |row| Ok((row.get(1)?, row.get(2)?)),
+        columns!(_, _),
     )?;
     let query = format!(
         "SELECT ARRAY(SELECT DISTINCT {} FROM pg_largeobject page WHERE loid = $1 ORDER BY 1), {}",
         storage::chunk_of_page(),
         storage::size_of("$1")
     );
-    let found = spi::read_one(&query, &[object.into()], |row| Ok((row.get(1)?, row.get(2)?)))?;
+    let found = spi::read_one(&query, &[object.into()], columns!(_, _))?;
     let (present, size): (Vec<i32>, i64) = found.unwrap_or_default();
     let wanted_size = wanted
         .last()
@@ -91,7 +91,7 @@ fn patch_chunk(object: Oid, chunk: i32, is_present: bool) -> SqlResult<()> {
            FROM ha.large_object_chunks WHERE large_object = $1 AND chunk = $2"
     );
     let arguments = [object.into(), chunk.into(), is_present.into()];
-    let found = spi::read_one(&query, &arguments, |row| Ok((row.get(1)?, row.get(2)?)))?;
+    let found = spi::read_one(&query, &arguments, columns!(_, _))?;
     let (old, new): (Vec<u8>, Vec<u8>) = found.unwrap_or_default();
     for range in differences(&old, &new) {
         let offset = start_of(chunk) + range.start as i64;

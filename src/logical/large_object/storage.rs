@@ -49,7 +49,7 @@ pub(super) fn create(object: Oid, access: &Access) -> SqlResult<()> {
             access.owner.as_str().into(),
             access.acl.as_deref().into(),
         ],
-        |row| Ok((row.get::<Oid>(1)?, row.get::<Vec<Oid>>(2)?)),
+        columns!(Oid, Vec<Oid>),
     )?;
     for (owner, others) in roles {
         native::depend_on_roles(object, owner, &others);
@@ -108,5 +108,5 @@ pub(crate) fn count_unreplicated() -> SqlResult<(i64, Vec<String>)> {
         "WITH o AS MATERIALIZED ({}) SELECT (SELECT count(*) FROM o), ARRAY(SELECT oid::text FROM o ORDER BY o.oid LIMIT 5)",
         unreplicated()
     );
-    Ok(spi::read_one(&query, &[], |row| Ok((row.get(1)?, row.get(2)?)))?.unwrap_or_default())
+    Ok(spi::read_one(&query, &[], columns!(_, _))?.unwrap_or_default())
 }

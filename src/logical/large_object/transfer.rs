@@ -61,12 +61,11 @@ fn read_chunk(object: u32, from: i64) -> SqlResult<Option<LargeObjectChunk>> {
         storage::chunk_of_page()
     );
     let arguments = [Oid::from(object).into(), from.into()];
-    Ok(spi::read_one(&query, &arguments, |row| {
-        Ok(LargeObjectChunk {
-            offset: row.get(1)?,
-            data: row.get(2)?,
-        })
-    })?)
+    Ok(spi::read_one(
+        &query,
+        &arguments,
+        columns!(LargeObjectChunk: offset, data),
+    )?)
 }
 
 /// The OID up to which this node has received the objects. Batches commit in ascending order.

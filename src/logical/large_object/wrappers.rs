@@ -8,8 +8,8 @@
 use std::cell::RefCell;
 use std::sync::OnceLock;
 
+use pgrx::pg_guard;
 use pgrx::pg_sys::{self, Datum, FunctionCallInfo, Oid};
-use pgrx::{PgSqlErrorCode as Code, pg_guard};
 
 use super::{capture, chunks};
 use crate::pg::builtin::large_object::{
@@ -50,10 +50,7 @@ pub(crate) fn install() -> SqlResult<()> {
     let installed =
         INSTALLED.get_or_init(|| unsafe { builtin::wrap(&WRAPPERS) }.map_err(|error| error.to_string()));
     installed.clone().map_err(|reason| {
-        Report::new(
-            Code::ERRCODE_FEATURE_NOT_SUPPORTED,
-            "cannot replicate large objects from this server",
-        )
+        report!(ERRCODE_FEATURE_NOT_SUPPORTED, "cannot replicate large objects from this server")
         .detail(format!("pg_ha could not wrap the large object functions: {reason}."))
         .hint("Let the server read /proc/self/maps and call mprotect(), and restart it. Or call ha.replicate_large_objects(false).")
     })
@@ -103,9 +100,9 @@ fn will_be_refused() -> bool {
 }
 
 fn too_late() -> Report {
-    Report::new(
-        Code::ERRCODE_T_R_SERIALIZATION_FAILURE,
-        "replication of large objects was switched on during this transaction",
+    report!(
+        ERRCODE_T_R_SERIALIZATION_FAILURE,
+        "replication of large objects was switched on during this transaction"
     )
     .detail("The change would not reach the other nodes.")
     .hint("Retry the transaction.")

@@ -13,11 +13,9 @@ use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 
 use pg_ha_model::Release;
-use pgrx::PgSqlErrorCode;
 use pgrx::pg_sys::{self, Oid};
 
 use crate::logical::catalog::{row_filter, tombstones, trust};
-use crate::pg::error::Report;
 use crate::pg::query::{self, Dependencies};
 use crate::pg::scope::{Author, NOBODY, Scope};
 use crate::pg::{relation, server, session};
@@ -87,9 +85,9 @@ pub(crate) unsafe fn plan(
 /// replication sets alone.
 fn require_current_subscriber() {
     if server::setting(KNOWS_RESIDENCY).is_none() {
-        Report::new(
-            PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
-            "cannot copy tables to a node that knows no residency rules",
+        report!(
+            ERRCODE_FEATURE_NOT_SUPPORTED,
+            "cannot copy tables to a node that knows no residency rules"
         )
         .detail("It could copy private rows.")
         .hint(format!(
@@ -134,9 +132,9 @@ unsafe fn with_single_tombstones(command: &CStr) -> Option<*mut pg_sys::Query> {
 /// Since the tablesync worker checked the table, its name may have passed to a view, or to a table with a type for which
 /// the row filter needs a cast.
 fn reject_user_code() -> ! {
-    Report::new(
-        PgSqlErrorCode::ERRCODE_WRONG_OBJECT_TYPE,
-        "cannot copy through a view or a user-defined function",
+    report!(
+        ERRCODE_WRONG_OBJECT_TYPE,
+        "cannot copy through a view or a user-defined function"
     )
     .detail("The table's name has referred to another relation since the copy started.")
     .hint("Restore the table's name, or cancel the copy with ha.sub_cancel_copy().")

@@ -14,14 +14,12 @@ use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
 use std::time::{Duration, Instant};
 
 use pg_ha_model::Lsn;
-use pgrx::pg_sys::errcodes::PgSqlErrorCode;
 use pgrx::{pg_guard, pg_sys};
 
 use super::{compression, cork};
 use crate::group::consumers;
 use crate::group::slot_sync::wait as slot_wait;
 use crate::pg::comm::{CommMethods, METHODS};
-use crate::pg::error::Report;
 use crate::pg::{latch, now, server, slot};
 use crate::shmem;
 use crate::shmem::holdback::{self, Released};
@@ -247,9 +245,9 @@ fn end_if_abandoned() {
     let since = (!controlled).then(|| before.map_or(now, |(since, _)| since));
     ABANDONED.set(since.map(|since| (since, now)));
     if since.is_some_and(|since| since.elapsed() >= WITHOUT_CONTROLLER) {
-        Report::new(
-            PgSqlErrorCode::ERRCODE_ADMIN_SHUTDOWN,
-            "terminating logical replication because no standby has the next changes",
+        report!(
+            ERRCODE_ADMIN_SHUTDOWN,
+            "terminating logical replication because no standby has the next changes"
         )
         .detail(
             "The server is shutting down, or its pg_ha controller is not running. The subscriber will \
@@ -278,9 +276,9 @@ fn send_keepalive() {
         })
     };
     if lost != 0 {
-        Report::new(
-            PgSqlErrorCode::ERRCODE_CONNECTION_FAILURE,
-            "connection to subscriber lost while waiting for standbys",
+        report!(
+            ERRCODE_CONNECTION_FAILURE,
+            "connection to subscriber lost while waiting for standbys"
         )
         .raise();
     }

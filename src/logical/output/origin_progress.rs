@@ -6,8 +6,6 @@
 
 use std::ops::ControlFlow;
 
-use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
-
 use super::plugin;
 use crate::pg::error::{Report, SqlResult, sentence};
 use crate::pg::server;
@@ -36,9 +34,10 @@ pub(crate) fn all(start: u64) -> SqlResult<Vec<(u16, u64)>> {
 }
 
 fn unreadable(start: u64, why: &str) -> Report {
-    Report::new(
-        Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-        format!("could not read WAL starting at {}", pg_ha_model::Lsn(start)),
+    report!(
+        ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+        "could not read WAL starting at {}",
+        pg_ha_model::Lsn(start)
     )
     .detail(sentence(why))
     .hint("Retry with a more recent LSN.")

@@ -27,7 +27,6 @@ use crate::logical::catalog::messages::PRE_IMAGE_MESSAGE;
 use crate::logical::catalog::messages::RELAY_MESSAGE;
 use crate::logical::catalog::row_filter::{self, FilterResult};
 use crate::node::peer::handshake::{MEMBERS_MESSAGE, reveal_members_message};
-use crate::pg::error::Report;
 use crate::pg::inval::{self, Invalidated};
 use crate::pg::origin::{self, Origin};
 use crate::pg::{bgworker, compat, permissions, pinned_settings};
@@ -154,9 +153,9 @@ unsafe extern "C-unwind" fn startup(
 /// A stream has the passwords in DDL, which the attribute `REPLICATION` alone does not show.
 fn require_role_of_nodes() {
     if !is_role_of_nodes() {
-        Report::new(
-            PgSqlErrorCode::ERRCODE_INSUFFICIENT_PRIVILEGE,
-            "permission denied for output plugin \"pg_ha\"",
+        report!(
+            ERRCODE_INSUFFICIENT_PRIVILEGE,
+            "permission denied for output plugin \"pg_ha\""
         )
         .detail("Only members of role \"ha_replication\" may read its changes.")
         .hint("Use another plugin, such as pgoutput. Grant that role only to the role of the nodes.")
@@ -635,9 +634,9 @@ impl Plugin {
 fn encode_or_raise<T>(result: Result<T, EncodeError>) -> T {
     match result {
         Ok(value) => value,
-        Err(error) => Report::new(
-            PgSqlErrorCode::ERRCODE_PROGRAM_LIMIT_EXCEEDED,
-            format!("could not encode change for replication: {error}"),
+        Err(error) => report!(
+            ERRCODE_PROGRAM_LIMIT_EXCEEDED,
+            "could not encode change for replication: {error}"
         )
         .raise(),
     }

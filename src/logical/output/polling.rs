@@ -6,7 +6,6 @@
 
 use std::time::Instant;
 
-use pgrx::pg_sys::errcodes::PgSqlErrorCode;
 use pgrx::pg_sys::{
     F_PG_LOGICAL_SLOT_GET_BINARY_CHANGES as GET_BINARY, F_PG_LOGICAL_SLOT_GET_CHANGES as GET,
     F_PG_LOGICAL_SLOT_PEEK_BINARY_CHANGES as PEEK_BINARY, F_PG_LOGICAL_SLOT_PEEK_CHANGES as PEEK,
@@ -15,7 +14,6 @@ use pgrx::{pg_guard, pg_sys};
 
 use super::holdback;
 use crate::group::fence;
-use crate::pg::error::Report;
 use crate::pg::{builtin, latch, server, wal};
 
 /// Whether the object access hook must call [`wrap`] for this function. Raises nothing.
@@ -33,9 +31,9 @@ pub(crate) fn wrap() {
     ];
     // SAFETY: each wrapper passes its call on.
     if let Err(error) = unsafe { builtin::wrap(&wrappers) } {
-        Report::new(
-            PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
-            "could not hold back the changes that no standby has",
+        report!(
+            ERRCODE_FEATURE_NOT_SUPPORTED,
+            "could not hold back the changes that no standby has"
         )
         .detail(format!("The function could not be wrapped: {error}."))
         .hint("Read the slot through a replication connection.")

@@ -1,12 +1,9 @@
 //! `Published`: a decoding session's description of one table.
 
-use pgrx::PgSqlErrorCode;
-
 use super::failures::FilterReporter;
 use super::session::Change;
 use crate::logical::catalog::row_filter::RowFilter;
 use crate::pg::datum::Plain;
-use crate::pg::error::Report;
 
 /// A table as it is sent: valid until the relation cache says that it changed.
 pub(crate) struct Published {
@@ -59,12 +56,11 @@ impl Published {
         };
         if wanted && !self.warned {
             self.warned = true;
-            Report::new(
-                PgSqlErrorCode::ERRCODE_WARNING,
-                format!(
-                    "cannot replicate updates and deletes of table \"{}.{}\"",
-                    self.namespace, self.name
-                ),
+            report!(
+                ERRCODE_WARNING,
+                "cannot replicate updates and deletes of table \"{}.{}\"",
+                self.namespace,
+                self.name
             )
             .detail("The table no longer has a primary key or a replica identity.")
             .hint("Add a primary key, or set REPLICA IDENTITY using ALTER TABLE.")

@@ -16,7 +16,6 @@ use pg_ha_replication::protocol::codec::{
     self, EncodeError, Encoder, List, Mark, OldKind, RelationColumn, ReplicaIdentity, Seen,
 };
 use pg_ha_replication::protocol::plugin_options::PluginOptions;
-use pgrx::PgSqlErrorCode;
 
 pub(crate) use super::relation::ColumnForm;
 
@@ -101,9 +100,9 @@ impl Session {
     /// Reads the options of START_REPLICATION and agrees on a version.
     pub(crate) fn start(pairs: &[(String, String)], converts_text: bool) -> Result<Session, Report> {
         let Some(local) = started_node() else {
-            return Err(Report::new(
-                PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-                "this server is not a pg_ha node, or its supervisor has not started yet",
+            return Err(report!(
+                ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+                "this server is not a pg_ha node, or its supervisor has not started yet"
             )
             .hint(
                 "On the provider, call ha.node_create(), or ha.rejoin() if the node has lost its state \
@@ -154,9 +153,10 @@ impl Session {
         // From an older position the server would go on silently where the slot is.
         let confirmed = Lsn(slot::own_confirmed().unwrap_or_default());
         if options.applied_lsn < confirmed {
-            return Err(Report::new(
-                PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-                format!("gap in the stream to node \"{}\"", options.node_name),
+            return Err(report!(
+                ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+                "gap in the stream to node \"{}\"",
+                options.node_name
             )
             .detail(format!(
                 "The subscriber has applied changes up to {}, but had confirmed them up to {confirmed}. \
@@ -593,7 +593,7 @@ impl Session {
 }
 
 fn invalid(message: String) -> Report {
-    Report::new(PgSqlErrorCode::ERRCODE_INVALID_PARAMETER_VALUE, message)
+    report!(ERRCODE_INVALID_PARAMETER_VALUE, message)
 }
 
 /// The origins that a subscriber has asked for by name.

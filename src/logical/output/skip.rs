@@ -10,13 +10,13 @@ use std::mem::offset_of;
 use std::sync::OnceLock;
 
 use pgrx::pg_sys::{self, ReorderBufferTXN};
-use pgrx::{PgLogLevel, PgSqlErrorCode, pg_guard};
+use pgrx::{PgLogLevel, pg_guard};
 use serde_json::json;
 
 use super::failures;
 use crate::guc;
 use crate::node::events::{self, Severity};
-use crate::pg::error::{Report, sqlstate_text};
+use crate::pg::error::sqlstate_text;
 use crate::pg::{server, slot, xact};
 
 /// Errors that do not come from a transaction's rows: a lost connection, a subscriber that is too old for some DDL, a
@@ -72,7 +72,7 @@ impl Skipped {
             let what = format!(
                 "slot \"{slot}\" skips the rows of transaction {top}, as \"ha.skip_transactions\" requests"
             );
-            Report::new(PgSqlErrorCode::ERRCODE_WARNING, format!("pg_ha: {what}")).log();
+            report!(ERRCODE_WARNING, "pg_ha: {what}").log();
             events::record(
                 "transaction_skipped",
                 Severity::Warning,

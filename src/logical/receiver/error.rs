@@ -65,10 +65,9 @@ impl StreamEnd {
 
     /// The reason as users see it.
     pub(super) fn into_report(self) -> Report {
-        let down = |message: &str| Report::new(PgSqlErrorCode::ERRCODE_CONNECTION_FAILURE, message);
-        let broken = |message: String| {
-            Report::new(PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE, message).hint(RECREATE)
-        };
+        let down = |message: &str| report!(ERRCODE_CONNECTION_FAILURE, message);
+        let broken =
+            |message: String| report!(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE, message).hint(RECREATE);
         match self {
             StreamEnd::Unreachable(error) | StreamEnd::Rejected(error) => error.prefixed("could not connect to the provider"),
             StreamEnd::Refused(error) => error.prefixed("could not start streaming from the provider"),
@@ -102,11 +101,8 @@ impl StreamEnd {
                 "The provider waits until all its changes are applied, but they are held up here by \"apply_delay\" \
                  or by a lock.",
             ),
-            StreamEnd::ApplierGone => Report::new(PgSqlErrorCode::ERRCODE_INTERNAL_ERROR, "the applier ended"),
-            StreamEnd::NoWorker => Report::new(
-                PgSqlErrorCode::ERRCODE_CONFIGURATION_LIMIT_EXCEEDED,
-                "could not start the applier: out of background worker slots",
-            )
+            StreamEnd::ApplierGone => report!(ERRCODE_INTERNAL_ERROR, "the applier ended"),
+            StreamEnd::NoWorker => report!(ERRCODE_CONFIGURATION_LIMIT_EXCEEDED, "could not start the applier: out of background worker slots")
             .hint("Raise \"max_worker_processes\"."),
         }
     }

@@ -4,8 +4,6 @@ pub(crate) mod private_columns;
 pub(crate) mod sequences;
 pub(crate) mod tables;
 
-use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
-
 use self::tables::require_replicable;
 use crate::logical::catalog::repsets::{self, Actions, ReplicationSet};
 use crate::logical::catalog::{
@@ -21,9 +19,9 @@ pub(crate) const INSERT_ONLY: &str = "default_insert_only";
 pub(crate) const PREDEFINED: [&str; 3] = ["default", INSERT_ONLY, "ddl_sql"];
 
 fn missing(name: &str) -> Report {
-    Report::new(
-        Code::ERRCODE_UNDEFINED_OBJECT,
-        format!("replication set \"{name}\" does not exist"),
+    report!(
+        ERRCODE_UNDEFINED_OBJECT,
+        "replication set \"{name}\" does not exist"
     )
 }
 
@@ -44,9 +42,9 @@ pub(super) fn require(name: &str) -> SqlResult<ReplicationSet> {
 pub(crate) fn repset_create(name: &str, actions: Actions) -> SqlResult<i32> {
     reject_in_recovery("create a replication set")?;
     if repsets::by_name(name)?.is_some() {
-        return Err(Report::new(
-            Code::ERRCODE_DUPLICATE_OBJECT,
-            format!("replication set \"{name}\" already exists"),
+        return Err(report!(
+            ERRCODE_DUPLICATE_OBJECT,
+            "replication set \"{name}\" already exists"
         )
         .detail("Names of replication sets are unique within a node.")
         .hint("Choose another name, or change the existing set with ha.repset_alter()."));
@@ -96,12 +94,10 @@ fn require_keys(set: &ReplicationSet) -> SqlResult<()> {
     if keyless.is_empty() || schema_mode::covers_keyless_tables() {
         return Ok(());
     }
-    Err(Report::new(
-        Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-        format!(
-            "replication set \"{}\" has tables without a primary key or replica identity",
-            set.name
-        ),
+    Err(report!(
+        ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+        "replication set \"{}\" has tables without a primary key or replica identity",
+        set.name
     )
     .detail(format!("Tables: {}.", keyless.join(", ")))
     .hint("Updates and deletes need a key. Add primary keys to these tables, or remove them from the set."))
@@ -111,9 +107,9 @@ fn require_keys(set: &ReplicationSet) -> SqlResult<()> {
 pub(crate) fn repset_drop(name: &str, if_exists: bool) -> SqlResult<bool> {
     reject_in_recovery("drop a replication set")?;
     if PREDEFINED.contains(&name) {
-        return Err(Report::new(
-            Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-            format!("cannot drop predefined replication set \"{name}\""),
+        return Err(report!(
+            ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+            "cannot drop predefined replication set \"{name}\""
         )
         .detail("It belongs to the extension, and subscriptions receive it by default.")
         .hint("Remove its tables with ha.repset_remove_table()."));

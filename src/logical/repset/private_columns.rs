@@ -32,7 +32,7 @@ pub(crate) fn require_defaults(table: Oid, sent: &[String]) -> SqlResult<()> {
     };
     reason.map_or(Ok(()), |reason| {
         let message = format!("other groups could not insert rows of table \"{}\" without its private columns", relation::label(table));
-        Err(Report::new(Code::ERRCODE_INVALID_COLUMN_REFERENCE, message)
+        Err(report!(ERRCODE_INVALID_COLUMN_REFERENCE, message)
             .detail(reason)
             .hint("Add the column to the column list, give it a default that fits, or do without the constraint."))
     })

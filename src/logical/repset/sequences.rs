@@ -1,7 +1,6 @@
 //! `ha.repset_add_seq`, `ha.repset_remove_seq`, `ha.sync_seq`, and the sequences of a new subscription.
 
 use pgrx::pg_sys::Oid;
-use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 
 use super::require;
 use crate::logical::catalog::sequences::{self, SequenceValue, SetError};
@@ -18,9 +17,9 @@ fn require_sequence(relation: Oid) -> SqlResult<Relation> {
         return Ok(relation);
     }
     let name = relation.quoted();
-    Err(Report::new(
-        Code::ERRCODE_WRONG_OBJECT_TYPE,
-        format!("cannot replicate unlogged sequence {name}"),
+    Err(report!(
+        ERRCODE_WRONG_OBJECT_TYPE,
+        "cannot replicate unlogged sequence {name}"
     )
     .detail("It is reset after a crash.")
     .hint(format!("ALTER SEQUENCE {name} SET LOGGED")))
@@ -29,18 +28,17 @@ fn require_sequence(relation: Oid) -> SqlResult<Relation> {
 /// Looks up a user's sequence, which may be unlogged.
 pub(crate) fn require_user_sequence(oid: Oid) -> SqlResult<Relation> {
     let relation = relation::by_oid(oid)?.ok_or_else(|| {
-        Report::new(
-            Code::ERRCODE_UNDEFINED_TABLE,
-            format!("relation with OID {} does not exist", oid.to_u32()),
+        report!(
+            ERRCODE_UNDEFINED_TABLE,
+            "relation with OID {} does not exist",
+            oid.to_u32()
         )
         .detail("There is no such row in pg_class.")
         .hint("Pass the name of a sequence.")
     })?;
     let name = relation.quoted();
     let reject = |what: String, detail: &str, hint: &str| {
-        Err(Report::new(Code::ERRCODE_WRONG_OBJECT_TYPE, what)
-            .detail(detail)
-            .hint(hint))
+        Err(report!(ERRCODE_WRONG_OBJECT_TYPE, what).detail(detail).hint(hint))
     };
     if relation.kind != 'S' {
         return reject(
@@ -73,13 +71,11 @@ pub(crate) fn repset_add_seq(set_name: &str, relation: Oid, synchronize: bool) -
     let relation = require_sequence(relation)?;
     reject_in_recovery("change a replication set")?;
     if sequences::contains(set.id, relation.oid)? {
-        return Err(Report::new(
-            Code::ERRCODE_DUPLICATE_OBJECT,
-            format!(
-                "sequence {} is already in replication set \"{}\"",
-                relation.quoted(),
-                set.name
-            ),
+        return Err(report!(
+            ERRCODE_DUPLICATE_OBJECT,
+            "sequence {} is already in replication set \"{}\"",
+            relation.quoted(),
+            set.name
         )
         .detail("A sequence can be in several sets, but only once in each.")
         .hint("To send its current value to subscribers, use ha.sync_seq()."));
@@ -106,12 +102,12 @@ pub(crate) fn repset_remove_seq(set_name: &str, relation: Oid) -> SqlResult<bool
 
 fn not_in_a_set(relation: &Relation, set: Option<&str>) -> Report {
     let name = relation.quoted();
-    Report::new(
-        Code::ERRCODE_UNDEFINED_OBJECT,
+    report!(
+        ERRCODE_UNDEFINED_OBJECT,
         match set {
             Some(set) => format!("sequence {name} is not in replication set \"{set}\""),
             None => format!("sequence {name} is not in any replication set"),
-        },
+        }
     )
     .detail("Nothing was changed.")
     .hint("See ha.replication_set_sequences for the sequences in each set.")
@@ -178,10 +174,7 @@ pub(crate) fn set_all(wanted: &[RemoteSequence]) -> SqlResult<()> {
         match sequences::set(&sequence.value) {
             Err(SetError::Missing(_) | SetError::Direction { .. }) if !sequence.published => {}
             Err(error @ (SetError::Missing(_) | SetError::Direction { .. })) => {
-                return Err(Report::new(
-                    Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-                    error.to_string(),
-                )
+                return Err(report!(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE, error.to_string())
                 .detail("The sequence is in a replication set that the subscription receives.")
                 .hint("Create it here with the provider's definition, or remove it from the provider's set with \
                  ha.repset_remove_seq()."));

@@ -30,9 +30,10 @@ pub(crate) struct NewSetTable {
 
 pub(crate) fn require_relation(oid: Oid) -> SqlResult<Relation> {
     relation::by_oid(oid)?.ok_or_else(|| {
-        Report::new(
-            Code::ERRCODE_UNDEFINED_TABLE,
-            format!("relation with OID {} does not exist", oid.to_u32()),
+        report!(
+            ERRCODE_UNDEFINED_TABLE,
+            "relation with OID {} does not exist",
+            oid.to_u32()
         )
         .detail("There is no such row in pg_class.")
         .hint("Pass the name of a table.")
@@ -117,9 +118,9 @@ fn keyless(relation: &Relation, set_name: &str) -> Report {
     } else {
         format!("Add a primary key to it, or add it to {INSERT_ONLY}.")
     };
-    Report::new(
-        Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-        format!("table {name} has no primary key or replica identity"),
+    report!(
+        ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+        "table {name} has no primary key or replica identity"
     )
     .detail(detail)
     .hint(hint)
@@ -142,23 +143,19 @@ pub(crate) fn repset_add_table(new: NewSetTable) -> SqlResult<bool> {
         None => None,
     };
     if relation.kind == 'p' && !include_partitions && (columns.is_some() || new.row_filter.is_some()) {
-        return Err(Report::new(
-            Code::ERRCODE_INVALID_PARAMETER_VALUE,
-            format!(
-                "cannot use columns or row_filter for table {} without its partitions",
-                relation.quoted()
-            ),
+        return Err(report!(
+            ERRCODE_INVALID_PARAMETER_VALUE,
+            "cannot use columns or row_filter for table {} without its partitions",
+            relation.quoted()
         )
         .detail("A partitioned table stores its rows only in its partitions.")
         .hint("Set include_partitions to true, or add the partitions individually."));
     }
     if synchronize && !set.actions.insert {
-        return Err(Report::new(
-            Code::ERRCODE_INVALID_PARAMETER_VALUE,
-            format!(
-                "cannot copy data through replication set \"{}\" because it does not replicate inserts",
-                set.name
-            ),
+        return Err(report!(
+            ERRCODE_INVALID_PARAMETER_VALUE,
+            "cannot copy data through replication set \"{}\" because it does not replicate inserts",
+            set.name
         )
         .detail("Subscribers receive no new rows for tables in this set.")
         .hint("Omit synchronize_data, or enable inserts for the set with ha.repset_alter()."));
@@ -177,34 +174,28 @@ pub(crate) fn repset_add_table(new: NewSetTable) -> SqlResult<bool> {
     prepare_restriction(&member, &set)?;
     dormancy::assign_now(relation.oid)?;
     if members::contains(set.id, relation.oid)? {
-        return Err(Report::new(
-            Code::ERRCODE_DUPLICATE_OBJECT,
-            format!(
-                "table {} is already in replication set \"{}\"",
-                relation.quoted(),
-                set.name
-            ),
+        return Err(report!(
+            ERRCODE_DUPLICATE_OBJECT,
+            "table {} is already in replication set \"{}\"",
+            relation.quoted(),
+            set.name
         )
         .detail("A table can be in several sets, but only once in each.")
         .hint("To change how it is replicated, first remove it with ha.repset_remove_table()."));
     }
     if relation.kind == 'p' && !include_partitions {
-        Report::new(
-            Code::ERRCODE_SUCCESSFUL_COMPLETION,
-            format!(
-                "table {} is not replicated until its partitions are added individually",
-                relation.quoted()
-            ),
+        report!(
+            ERRCODE_SUCCESSFUL_COMPLETION,
+            "table {} is not replicated until its partitions are added individually",
+            relation.quoted()
         )
         .detail("A partitioned table stores its rows only in its partitions.")
         .notice();
     }
-    let too_long = Report::new(
-        Code::ERRCODE_PROGRAM_LIMIT_EXCEEDED,
-        format!(
-            "columns and row_filter for table {} are too long",
-            relation.quoted()
-        ),
+    let too_long = report!(
+        ERRCODE_PROGRAM_LIMIT_EXCEEDED,
+        "columns and row_filter for table {} are too long",
+        relation.quoted()
     )
     .detail("They must fit in one 8 kB catalog row, so that logical decoding can read their past values.")
     .hint("Name fewer columns, or write a shorter filter.");
@@ -242,12 +233,9 @@ fn prepare_restriction(member: &Member, set: &ReplicationSet) -> SqlResult<()> {
 fn unlogged(tables: &[Relation]) -> Option<Report> {
     let name = tables.iter().find(|table| table.persistence != 'p')?.quoted();
     Some(
-        Report::new(
-            Code::ERRCODE_WRONG_OBJECT_TYPE,
-            format!("table {name} is unlogged"),
-        )
-        .detail("Its changes are not in the WAL.")
-        .hint(format!("ALTER TABLE {name} SET LOGGED")),
+        report!(ERRCODE_WRONG_OBJECT_TYPE, "table {name} is unlogged")
+            .detail("Its changes are not in the WAL.")
+            .hint(format!("ALTER TABLE {name} SET LOGGED")),
     )
 }
 
@@ -299,9 +287,9 @@ fn require_replicable_below(
             key.clone_from(&sent);
         }
         if let Some(generated) = key.iter().find(|column| !sent.contains(column)) {
-            return Err(Report::new(
-                Code::ERRCODE_FEATURE_NOT_SUPPORTED,
-                format!("replica identity of table {name} contains generated column \"{generated}\""),
+            return Err(report!(
+                ERRCODE_FEATURE_NOT_SUPPORTED,
+                "replica identity of table {name} contains generated column \"{generated}\""
             )
             .detail("Generated columns are not sent, so the subscriber could not identify the row.")
             .hint(format!(
@@ -311,9 +299,9 @@ fn require_replicable_below(
         if let Some(columns) = &member.columns
             && let Some(missing) = key.iter().find(|column| !columns.contains(column))
         {
-            return Err(Report::new(
-                Code::ERRCODE_INVALID_COLUMN_REFERENCE,
-                format!("column list of table {name} does not include replica identity column \"{missing}\""),
+            return Err(report!(
+                ERRCODE_INVALID_COLUMN_REFERENCE,
+                "column list of table {name} does not include replica identity column \"{missing}\""
             )
             .detail(format!("{sends}, which identify rows by {}.", list(&key)))
             .hint(format!(
@@ -321,10 +309,7 @@ fn require_replicable_below(
             )));
         }
         if let Some(outside) = filter_columns.iter().find(|column| !key.contains(column)) {
-            return Err(Report::new(
-                Code::ERRCODE_INVALID_COLUMN_REFERENCE,
-                format!("row_filter of table {name} uses column \"{outside}\", which is not in the replica identity"),
-            )
+            return Err(report!(ERRCODE_INVALID_COLUMN_REFERENCE, "row_filter of table {name} uses column \"{outside}\", which is not in the replica identity")
             .detail(format!(
                 "{sends}. Their old row contains only {}, so the filter could not be evaluated on it.",
                 list(&key)
@@ -340,9 +325,9 @@ fn require_replicable_below(
 pub(crate) fn require_columns(relation: &Relation, columns: Vec<String>) -> SqlResult<Vec<String>> {
     let name = relation.quoted();
     if columns.is_empty() {
-        return Err(Report::new(
-            Code::ERRCODE_INVALID_PARAMETER_VALUE,
-            "argument \"columns\" must not be empty",
+        return Err(report!(
+            ERRCODE_INVALID_PARAMETER_VALUE,
+            "argument \"columns\" must not be empty"
         )
         .detail("Rows without columns cannot be replicated.")
         .hint("Name at least one column, or omit the argument to replicate all columns."));
@@ -386,12 +371,9 @@ pub(crate) fn repset_add_tables(set_name: &str, text: &str, path: &[u32]) -> Sql
     let set = require(set_name)?;
     reject_in_recovery("change a replication set")?;
     let invalid = |detail: &str| {
-        Report::new(
-            Code::ERRCODE_INVALID_PARAMETER_VALUE,
-            format!("invalid pattern \"{text}\""),
-        )
-        .detail(detail)
-        .hint("Write it as for psql's \\d: 'pgbench_*', 'public.*', '\"Mixed Case\"'.")
+        report!(ERRCODE_INVALID_PARAMETER_VALUE, "invalid pattern \"{text}\"")
+            .detail(detail)
+            .hint("Write it as for psql's \\d: 'pgbench_*', 'public.*', '\"Mixed Case\"'.")
     };
     let pattern = Pattern::parse(text).map_err(|error| invalid(&sentence(&error.to_string())))?;
     let broken = invalid("The unquoted part is not a valid regular expression.");
@@ -402,16 +384,15 @@ pub(crate) fn repset_add_tables(set_name: &str, text: &str, path: &[u32]) -> Sql
         matching = visible(matching, path);
     }
     if matching.is_empty() {
-        return Err(Report::new(
-            Code::ERRCODE_UNDEFINED_TABLE,
-            format!("no table matches the pattern \"{text}\""),
-        )
-        .detail(if pattern.schema.is_none() {
-            "A pattern without a schema matches only tables in the search path.".to_owned()
-        } else {
-            "Views, sequences and system tables are not considered.".to_owned()
-        })
-        .hint("Check the spelling, or name the schema: 'public.*'."));
+        return Err(
+            report!(ERRCODE_UNDEFINED_TABLE, "no table matches the pattern \"{text}\"")
+                .detail(if pattern.schema.is_none() {
+                    "A pattern without a schema matches only tables in the search path.".to_owned()
+                } else {
+                    "Views, sequences and system tables are not considered.".to_owned()
+                })
+                .hint("Check the spelling, or name the schema: 'public.*'."),
+        );
     }
     add_all(&set, matching, false)
 }
@@ -509,17 +490,16 @@ pub(crate) fn repset_add_all_tables(
     let mut tables = Vec::new();
     for schema in schemas {
         if !relation::schema_exists(schema)? {
-            return Err(Report::new(
-                Code::ERRCODE_INVALID_SCHEMA_NAME,
-                format!("schema \"{schema}\" does not exist"),
-            )
-            .detail("No table was added.")
-            .hint("Check the spelling."));
+            return Err(
+                report!(ERRCODE_INVALID_SCHEMA_NAME, "schema \"{schema}\" does not exist")
+                    .detail("No table was added.")
+                    .hint("Check the spelling."),
+            );
         }
         if schema.starts_with("pg_") || matches!(schema.as_str(), "information_schema" | "ha") {
-            return Err(Report::new(
-                Code::ERRCODE_WRONG_OBJECT_TYPE,
-                format!("the tables of schema \"{schema}\" cannot be replicated"),
+            return Err(report!(
+                ERRCODE_WRONG_OBJECT_TYPE,
+                "the tables of schema \"{schema}\" cannot be replicated"
             )
             .detail("It belongs to PostgreSQL or to pg_ha.")
             .hint("Specify only user schemas."));
@@ -531,12 +511,12 @@ pub(crate) fn repset_add_all_tables(
     for outcome in add_all(&set, tables, synchronize)? {
         if outcome.set_name.as_deref() != Some(set.name.as_str()) {
             let name = names.get(&outcome.relation).map_or("a table", String::as_str);
-            Report::new(
-                Code::ERRCODE_SUCCESSFUL_COMPLETION,
+            report!(
+                ERRCODE_SUCCESSFUL_COMPLETION,
                 match &outcome.set_name {
                     Some(other) => format!("table {name} was added to replication set \"{other}\" instead"),
                     None => format!("table {name} was skipped"),
-                },
+                }
             )
             .detail(outcome.reason)
             .notice();
@@ -557,13 +537,11 @@ pub(crate) fn repset_remove_table(set_name: &str, relation: Oid) -> SqlResult<bo
         ddl::private::note_own_choice()?;
         return Ok(true);
     }
-    Err(Report::new(
-        Code::ERRCODE_UNDEFINED_OBJECT,
-        format!(
-            "table {} is not in replication set \"{}\"",
-            relation.quoted(),
-            set.name
-        ),
+    Err(report!(
+        ERRCODE_UNDEFINED_OBJECT,
+        "table {} is not in replication set \"{}\"",
+        relation.quoted(),
+        set.name
     )
     .detail("Nothing was changed.")
     .hint("See ha.replication_set_tables for the tables in each set."))

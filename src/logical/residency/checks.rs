@@ -1,13 +1,12 @@
 //! What a table needs for its row filter or column list. It is checked when the rule is set, and after DDL.
 
-use pgrx::PgSqlErrorCode as Code;
 use pgrx::pg_sys::Oid;
 
 use crate::logical::catalog::repset_tables::{DEFAULT, Member};
 use crate::logical::catalog::repsets::Actions;
 use crate::logical::catalog::residency::{self, Share};
 use crate::logical::repset::{private_columns, tables};
-use crate::pg::error::{Report, SqlResult};
+use crate::pg::error::SqlResult;
 use crate::pg::relation::{self, Relation};
 use crate::pg::subxact;
 
@@ -77,12 +76,10 @@ fn require_root_columns(table: &Relation, rule: &Share) -> SqlResult<()> {
     {
         return Ok(());
     }
-    Err(Report::new(
-        Code::ERRCODE_FEATURE_NOT_SUPPORTED,
-        format!(
-            "partition {} cannot have a column list of its own",
-            table.quoted()
-        ),
+    Err(report!(
+        ERRCODE_FEATURE_NOT_SUPPORTED,
+        "partition {} cannot have a column list of its own",
+        table.quoted()
     )
     .detail("All partitions of a table share the same columns.")
     .hint(format!(

@@ -4,7 +4,6 @@
 //! refused.
 
 use pg_ha_replication::residency_label::Label;
-use pgrx::PgSqlErrorCode as Code;
 use pgrx::pg_sys::{NodeTag, Oid};
 
 use super::{follow, restore};
@@ -64,9 +63,9 @@ pub(crate) fn require_allowed(table: Oid, column: i16) -> SqlResult<()> {
         }
         _ => return Ok(()),
     };
-    Err(Report::new(
-        Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-        format!("cannot drop {object}, which has private data"),
+    Err(report!(
+        ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+        "cannot drop {object}, which has private data"
     )
     .detail("Other groups would lose their own values. A copy that was made in this group lacks them.")
     .hint(
@@ -79,12 +78,10 @@ pub(crate) fn require_movable(table: Oid) -> SqlResult<()> {
     if guc::drop_private_data() || !context::is_users() || residency::effective(table).columns.is_none() {
         return Ok(());
     }
-    Err(Report::new(
-        Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-        format!(
-            "cannot move a row of table {} to another partition",
-            residency::quoted(table)
-        ),
+    Err(report!(
+        ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+        "cannot move a row of table {} to another partition",
+        residency::quoted(table)
     )
     .detail("Other groups would lose their values of its private columns.")
     .hint("Save those values in every group. Then run SET ha.drop_private_data = on, and move the row."))
@@ -152,10 +149,7 @@ pub(super) fn require_parts_stay(statement: &Statement) -> SqlResult<()> {
 }
 
 fn cannot_replace(name: &str) -> Report {
-    Report::new(
-        Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-        format!("cannot replace private table {name} from a dump"),
-    )
+    report!(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE, "cannot replace private table {name} from a dump")
     .detail("That would drop its residency rule, and the private data of all other groups.")
     .hint(
         "Restore it into another database and copy the rows that you need, or drop the table yourself. In a script that \
@@ -178,9 +172,9 @@ pub(super) fn require_rule(table: Oid) -> SqlResult<()> {
 }
 
 pub(super) fn without_rule(name: &str, detail: String) -> Report {
-    Report::new(
-        Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-        format!("cannot restore table {name} without a residency rule"),
+    report!(
+        ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+        "cannot restore table {name} without a residency rule"
     )
     .detail(detail)
     .hint("Declare it local or shared with ha.table_set_residency(), and restore it with --data-only.")

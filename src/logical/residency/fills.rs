@@ -5,7 +5,6 @@ use std::cell::RefCell;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 
-use pgrx::PgSqlErrorCode as Code;
 use pgrx::pg_sys::{self, Oid};
 
 use super::reads;
@@ -13,7 +12,7 @@ use super::sources::{self, Source};
 use crate::logical::catalog::derived;
 use crate::logical::catalog::residency::{self, Share};
 use crate::logical::ddl::{context, private, privileged};
-use crate::pg::error::{Report, SqlResult, or_raise};
+use crate::pg::error::{SqlResult, or_raise};
 use crate::pg::utility::{AfterStep, Statement};
 use crate::pg::{portal, relation, session};
 
@@ -168,9 +167,10 @@ fn warn_of_staging(table: Oid, source: Oid) {
         && relation::is_ordinary_table(table)
         && residency::by_rule(table).is_whole()
     {
-        Report::new(
-            Code::ERRCODE_WARNING,
-            format!("table \"{}\" is shared with other groups", relation::label(table)),
+        report!(
+            ERRCODE_WARNING,
+            "table \"{}\" is shared with other groups",
+            relation::label(table)
         )
         .detail(format!(
             "Its source \"{}\" is in no replication set, but has no residency rule.",

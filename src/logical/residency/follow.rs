@@ -6,7 +6,6 @@
 use std::cell::Cell;
 use std::ptr::null_mut;
 
-use pgrx::PgSqlErrorCode as Code;
 use pgrx::pg_sys::{self, AlterTableType as Command, NodeTag, ObjectType, Oid};
 
 use super::fills::derive;
@@ -19,7 +18,7 @@ use crate::logical::catalog::row_filter;
 use crate::logical::ddl::{context, expressions, private, privileged};
 use crate::logical::repset::tables;
 use crate::node::release::has_catalog;
-use crate::pg::error::{Report, SqlResult, or_raise};
+use crate::pg::error::{SqlResult, or_raise};
 use crate::pg::utility::{AfterStep, Statement, find_table, members};
 use crate::pg::{datum, held_locks, permissions, relation, server, session, spi, systable};
 
@@ -369,9 +368,9 @@ unsafe fn check_conversion(table: Oid, command: &pg_sys::AlterTableCmd) -> SqlRe
         } else {
             continue;
         };
-        return Err(Report::new(
-            Code::ERRCODE_FEATURE_NOT_SUPPORTED,
-            format!("cannot replicate USING for column \"{column}\""),
+        return Err(report!(
+            ERRCODE_FEATURE_NOT_SUPPORTED,
+            "cannot replicate USING for column \"{column}\""
         )
         .detail(detail)
         .hint("Change the values with UPDATE, and the type without USING."));

@@ -98,10 +98,7 @@ fn run(statement: &pg_sys::SecLabelStmt) -> SqlResult<()> {
 fn parse(object: Labeled, text: &str) -> SqlResult<Label> {
     let fits = |label: &Label| matches!(object, Labeled::Relation(_)) || !label.share.is_partial();
     Label::parse(text).filter(fits).ok_or_else(|| {
-        Report::new(
-            Code::ERRCODE_INVALID_PARAMETER_VALUE,
-            format!("invalid residency label \"{text}\""),
-        )
+        report!(ERRCODE_INVALID_PARAMETER_VALUE, "invalid residency label \"{text}\"")
         .detail(
             "A label is local or shared. For a table, shared may be followed by columns [\"name\", ...] and by where \
              with a condition.",

@@ -13,7 +13,6 @@ pub(crate) mod restore;
 mod sources;
 
 use pg_ha_model::text::count;
-use pgrx::PgSqlErrorCode as Code;
 use pgrx::pg_sys::Oid;
 
 use crate::guc;
@@ -32,7 +31,7 @@ use crate::pg::{self, permissions, session, spi, systable};
 const MAX_COUNTED: i64 = 100_000;
 
 fn invalid(message: impl Into<String>, hint: &str) -> Report {
-    Report::new(Code::ERRCODE_INVALID_PARAMETER_VALUE, message)
+    report!(ERRCODE_INVALID_PARAMETER_VALUE, message)
         .detail("Nothing was changed.")
         .hint(hint)
 }
@@ -49,7 +48,7 @@ fn is_local(level: &str) -> SqlResult<bool> {
 }
 
 fn wrong_kind(message: String) -> Report {
-    Report::new(Code::ERRCODE_WRONG_OBJECT_TYPE, message)
+    report!(ERRCODE_WRONG_OBJECT_TYPE, message)
         .detail("Only the permanent tables and materialized views of users have a residency.")
         .hint("See ha.tables.")
 }
@@ -128,9 +127,10 @@ fn set_table(table: Oid, share: Share, purpose: Purpose) -> SqlResult<()> {
     let found = require_kind(table)?;
     // Without keeping its lock: earlier DDL of another group may need the table.
     if !pg::subxact::run_and_unlock(|| permissions::is_owner(table)) {
-        return Err(Report::new(
-            Code::ERRCODE_INSUFFICIENT_PRIVILEGE,
-            format!("must be owner of table {}", found.name),
+        return Err(report!(
+            ERRCODE_INSUFFICIENT_PRIVILEGE,
+            "must be owner of table {}",
+            found.name
         ));
     }
     require_form(&found, &share)?;
@@ -159,9 +159,9 @@ fn schema_name(schema: Oid) -> SqlResult<String> {
 fn set_schema(schema: Oid, is_local: bool) -> SqlResult<()> {
     let name = schema_name(schema)?;
     if !private::owns_schema(schema) {
-        return Err(Report::new(
-            Code::ERRCODE_INSUFFICIENT_PRIVILEGE,
-            format!("must be owner of schema {name}"),
+        return Err(report!(
+            ERRCODE_INSUFFICIENT_PRIVILEGE,
+            "must be owner of schema {name}"
         ));
     }
     let groups = begin()?;
@@ -182,15 +182,15 @@ fn set_schema(schema: Oid, is_local: bool) -> SqlResult<()> {
 fn begin() -> SqlResult<Option<Vec<String>>> {
     require_updated_primary("change a residency")?;
     if session::is_read_only() {
-        return Err(Report::new(
-            Code::ERRCODE_READ_ONLY_SQL_TRANSACTION,
-            "cannot change a residency in a read-only transaction",
+        return Err(report!(
+            ERRCODE_READ_ONLY_SQL_TRANSACTION,
+            "cannot change a residency in a read-only transaction"
         ));
     }
     // In that mode a restore creates its tables in one group too.
     let is_for_all = guc::replicate_ddl() && !pg::restore::is_running();
     if !schema_mode::is_automatic() && is_for_all && privileged(has_other_groups)? {
-        return Err(Report::new(Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE, "cannot change a residency in schema mode manual")
+        return Err(report!(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE, "cannot change a residency in schema mode manual")
             .detail("The rule would not reach the other groups.")
             .hint("Call ha.set_schema_mode('automatic'), or repeat the call on each group after SET ha.replicate_ddl = off."));
     }
@@ -276,16 +276,14 @@ fn change(
 fn warn_of_shared_referrers(tables: &[Oid]) -> SqlResult<()> {
     let sql = "SELECT DISTINCT conrelid, confrelid FROM pg_constraint \
                 WHERE confrelid = ANY ($1) AND conparentid = 0 ORDER BY 1, 2";
-    let keys: Vec<(Oid, Oid)> = spi::read(sql, &[tables.to_vec().into()], |row| {
-        Ok((row.get(1)?, row.get(2)?))
-    })?;
+    let keys: Vec<(Oid, Oid)> = spi::read(sql, &[tables.to_vec().into()], columns!(_, _))?;
     let summary = |table| residency::summary(table, private::share_of);
     for (child, parent) in keys {
         if summary(parent) == "local" && summary(child) != "local" {
             let (child, parent) = (relation::label(child), relation::label(parent));
-            Report::new(
-                Code::ERRCODE_WARNING,
-                format!("shared table \"{child}\" refers to local table \"{parent}\""),
+            report!(
+                ERRCODE_WARNING,
+                "shared table \"{child}\" refers to local table \"{parent}\""
             )
             .detail("Its rows are sent to other groups, where they are orphans.")
             .hint("Make it local too, with ha.table_set_residency().")
@@ -327,9 +325,9 @@ fn report_rows(before: &Part, is_new: bool, groups: &[String]) -> SqlResult<()> 
     };
     let held = beyond(before, now).map_or(Ok(0), |rows| residency::count_rows(table, &rows, MAX_COUNTED))?;
     if held > 0 && is_new {
-        return Err(Report::new(
-            Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-            format!("cannot keep back the rows that new table \"{name}\" already has"),
+        return Err(report!(
+            ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+            "cannot keep back the rows that new table \"{name}\" already has"
         )
         .detail("Rows that were written before the rule would be sent at the commit.")
         .hint("Set the residency before you fill the table."));
@@ -340,15 +338,15 @@ fn report_rows(before: &Part, is_new: bool, groups: &[String]) -> SqlResult<()> 
             if held == MAX_COUNTED { "at least " } else { "" },
             count(held, "row", "rows")
         );
-        Report::new(Code::ERRCODE_WARNING, format!("other groups still hold {rows} of \"{name}\" with data that is now private"))
+        report!(ERRCODE_WARNING, "other groups still hold {rows} of \"{name}\" with data that is now private")
             .detail(format!("These groups have their own copy: {}.", quoted_list(groups.iter().map(String::as_str))))
             .hint("Erase there what they must not keep, and run VACUUM FULL. Their WAL and backups hold it until they expire.")
             .warn();
     }
     if beyond(now, before).is_some() && relation::kind(table) == 'r' && !private::is_new(table) {
-        Report::new(
-            Code::ERRCODE_WARNING,
-            format!("the existing private rows of table \"{name}\" are not copied"),
+        report!(
+            ERRCODE_WARNING,
+            "the existing private rows of table \"{name}\" are not copied"
         )
         .detail("Only their later changes are shared, so the groups may differ.")
         .hint("See ha.table_diff(). To send a group's rows, UPDATE them there.")

@@ -221,12 +221,10 @@ fn narrow(table: Oid, present: Share, dumped: Share) -> SqlResult<()> {
     let dumped = checked(table, dumped)?;
     let both = present.clone().and(dumped.clone());
     if !is_same(&both, &dumped) {
-        Report::new(
-            Code::ERRCODE_WARNING,
-            format!(
-                "table {} stays more private than in the dump",
-                residency::quoted(table)
-            ),
+        report!(
+            ERRCODE_WARNING,
+            "table {} stays more private than in the dump",
+            residency::quoted(table)
         )
         .detail(format!("It is {both}. In the dump it is {dumped}."))
         .hint("To change that, call ha.table_set_residency().")
@@ -255,10 +253,7 @@ fn keep_local(table: Oid, error: Report) -> SqlResult<()> {
 }
 
 pub(super) fn made_local(name: &str, error: &Report) -> Report {
-    Report::new(
-        Code::ERRCODE_WARNING,
-        format!("table \"{name}\" is restored as local in this group"),
-    )
+    report!(ERRCODE_WARNING, "table \"{name}\" is restored as local in this group")
     .detail(format!("Its rule could not be set: {}", sentence(error.message())))
     .hint("Set the rule with ha.table_set_residency(). For shared rows, then call ha.sub_resync_table() in the other groups.")
 }

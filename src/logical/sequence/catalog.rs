@@ -191,12 +191,7 @@ impl Sequence {
 
     pub(super) fn position(&self) -> Result<Position, Error> {
         let query = format!("SELECT last_value, is_called FROM {}", self.name);
-        let position = read_one(&query, &[], |row| {
-            Ok(Position {
-                value: row.get(1)?,
-                is_called: row.get(2)?,
-            })
-        })?;
+        let position = read_one(&query, &[], columns!(Position: value, is_called))?;
         position.ok_or(Error::Null { column: 1 })
     }
 
@@ -375,13 +370,7 @@ pub(super) fn slots() -> Result<Vec<Slot>, Error> {
     read(
         "SELECT slot, stride, group_uid::text FROM ha.sequence_slots ORDER BY 1",
         &[],
-        |row| {
-            Ok(Slot {
-                slot: row.get(1)?,
-                stride: row.get(2)?,
-                group_uid: row.get(3)?,
-            })
-        },
+        columns!(Slot: slot, stride, group_uid),
     )
 }
 
@@ -420,7 +409,7 @@ pub(super) fn local_group() -> SqlResult<Option<(i32, String)>> {
     Ok(read_one(
         "SELECT node_id, node_uid::text FROM ha.node_catalog WHERE node_id = $1",
         &[identity.group_id.into()],
-        |row| Ok((row.get(1)?, row.get(2)?)),
+        columns!(_, _),
     )?)
 }
 

@@ -9,7 +9,6 @@ use pg_ha_replication::interleave::{
     self, Claim, NO_STRIDE, NoFreeSlot, Position, Room, Series, Share, Slot, StepComment,
 };
 use pgrx::pg_sys::Oid;
-use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 
 use super::catalog::{self, Column, Name, Sequence};
 use super::exchange::{self, Change, Request, Response, State};
@@ -104,9 +103,9 @@ fn convert(wanted: Wanted, kind: Kind) -> SqlResult<()> {
         && schema_mode::is_automatic()
         && listed().filter(|found| found.name == *name).count() < lists.len()
     {
-        return Err(Report::new(
-            Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-            format!("sequence {name} does not exist on every group yet"),
+        return Err(report!(
+            ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+            "sequence {name} does not exist on every group yet"
         )
         .detail("Its kind is changed on all groups at once.")
         .hint(
@@ -120,9 +119,9 @@ fn convert(wanted: Wanted, kind: Kind) -> SqlResult<()> {
         .first()
         .map_or_else(guc::sequence_stride, |slot| slot.stride);
     if stride == NO_STRIDE && only.is_some() && kind == Kind::Interleaved {
-        return Err(Report::new(
-            Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-            "cannot interleave a sequence in this cluster",
+        return Err(report!(
+            ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+            "cannot interleave a sequence in this cluster"
         )
         .detail("The cluster's \"ha.sequence_stride\" is 1, so all groups draw the same values.")
         .hint("Insert on one group at a time, or use ha.snowflake_nextval() as the column's default."));
@@ -174,7 +173,7 @@ fn convert(wanted: Wanted, kind: Kind) -> SqlResult<()> {
             "sequence {name} has {} values left for each of {stride} groups",
             room.per_group
         );
-        Report::new(Code::ERRCODE_SUCCESSFUL_COMPLETION, message).notice();
+        report!(ERRCODE_SUCCESSFUL_COMPLETION, message).notice();
     }
     Ok(())
 }
@@ -261,9 +260,10 @@ pub(super) fn reject_cycle(found: &Sequence) -> SqlResult<()> {
     if !found.cycles {
         return Ok(());
     }
-    Err(Report::new(
-        Code::ERRCODE_FEATURE_NOT_SUPPORTED,
-        format!("interleaved sequence {} cannot cycle", found.name),
+    Err(report!(
+        ERRCODE_FEATURE_NOT_SUPPORTED,
+        "interleaved sequence {} cannot cycle",
+        found.name
     )
     .detail("All groups would start again from the same value.")
     .hint(format!("Use NO CYCLE, or keep it local: {}", keep_local(found))))
@@ -307,10 +307,7 @@ fn too_small(found: &Sequence, columns: &[Column], left: i128) -> Report {
     } else {
         "MINVALUE"
     };
-    Report::new(
-        Code::ERRCODE_SEQUENCE_GENERATOR_LIMIT_EXCEEDED,
-        format!("sequence {} has too few values left to interleave it", found.name),
-    )
+    report!(ERRCODE_SEQUENCE_GENERATOR_LIMIT_EXCEEDED, "sequence {} has too few values left to interleave it", found.name)
     .detail(format!(
         "Each group could draw {left} more values. Less than {}% of the range of a sequence and its columns may be \
          used.",
@@ -325,7 +322,7 @@ fn too_small(found: &Sequence, columns: &[Column], left: i128) -> Report {
 }
 
 pub(super) fn no_free_slot(error: NoFreeSlot) -> Report {
-    Report::new(Code::ERRCODE_PROGRAM_LIMIT_EXCEEDED, "more groups than the sequence stride")
+    report!(ERRCODE_PROGRAM_LIMIT_EXCEEDED, "more groups than the sequence stride")
         .detail(format!(
             "The cluster's \"ha.sequence_stride\" is {0}, so at most {0} groups can draw different values from a sequence.",
             error.stride

@@ -12,7 +12,7 @@ pub(crate) fn positions() -> SqlResult<Vec<SequencePosition>> {
         "SELECT c.oid, nspname::text, relname::text FROM pg_sequence JOIN pg_class c ON c.oid = seqrelid \
            JOIN pg_namespace n ON n.oid = relnamespace WHERE seqcycle AND relpersistence <> 't' AND nspname <> 'ha'",
         &[],
-        |row| Ok((row.get(1)?, row.get(2)?, row.get(3)?)),
+        columns!(_, _, _),
     )?;
     let read = |(oid, schema, name)| {
         let Position { value, is_called } = sequence::position(oid);

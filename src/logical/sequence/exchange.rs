@@ -1,7 +1,6 @@
 //! `ha.sequence_exchange`: the requests by which one node reads and converts the sequences of all groups.
 
 use pg_ha_replication::interleave::{Position, Series, Slot};
-use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 use serde::{Deserialize, Serialize};
 
 use super::catalog::{self, Column, Name, Sequence};
@@ -67,7 +66,7 @@ impl Call for Request {
     const FUNCTION: &str = "sequence_exchange";
 
     fn invalid(error: serde_json::Error) -> Report {
-        Report::new(Code::ERRCODE_INVALID_PARAMETER_VALUE, "invalid sequence exchange")
+        report!(ERRCODE_INVALID_PARAMETER_VALUE, "invalid sequence exchange")
             .detail(sentence(&error.to_string()))
             .hint("This function is called by other nodes. Install the same version of pg_ha on all of them.")
     }

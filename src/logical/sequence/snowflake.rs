@@ -5,11 +5,9 @@
 
 use std::sync::atomic::Ordering::Relaxed;
 
-use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
-
 use crate::logical::clock;
 use crate::node::local::{reject_in_recovery, require_local_node};
-use crate::pg::error::{Report, SqlResult};
+use crate::pg::error::SqlResult;
 use crate::pg::utility::as_extension_owner;
 use crate::{pg, shmem};
 
@@ -26,9 +24,9 @@ pub(crate) fn nextval() -> SqlResult<i64> {
         None => as_extension_owner(require_local_node)?.node_id,
     };
     next(node_id).ok_or_else(|| {
-        Report::new(
-            Code::ERRCODE_SEQUENCE_GENERATOR_LIMIT_EXCEEDED,
-            "snowflake id is out of range",
+        report!(
+            ERRCODE_SEQUENCE_GENERATOR_LIMIT_EXCEEDED,
+            "snowflake id is out of range"
         )
         .detail("Snowflake ids end in the year 2094.")
         .hint("Check the server's clock.")

@@ -4,7 +4,6 @@
 //! Positions differ between groups, so only a statement's origin may refuse it. Its replay always succeeds.
 
 use pg_ha_replication::interleave::{NO_STRIDE, Position, Series, Share, Slot, StepComment};
-use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 use pgrx::pg_sys::{self, Oid};
 
 use super::catalog::{self, Sequence, is_installed};
@@ -12,7 +11,7 @@ use super::{comment, convert, keep, unshared};
 use crate::guc;
 use crate::logical::catalog::{dormancy, schema_mode};
 use crate::logical::clock;
-use crate::pg::error::{Report, SqlResult, or_raise};
+use crate::pg::error::{SqlResult, or_raise};
 use crate::pg::sequence::{self, Definition, NewSequence};
 use crate::pg::utility::{AfterStep, Statement, as_extension_owner};
 use crate::pg::{bgworker, server, session, spi};
@@ -93,9 +92,10 @@ fn reject_shared_cycle(new: &Sequence) -> SqlResult<()> {
     if new.stays_local || !is_interleaving || !schema_mode::is_automatic() || clock::is_alone() {
         return Ok(());
     }
-    Err(Report::new(
-        Code::ERRCODE_FEATURE_NOT_SUPPORTED,
-        format!("cannot replicate cycling sequence {}", new.name),
+    Err(report!(
+        ERRCODE_FEATURE_NOT_SUPPORTED,
+        "cannot replicate cycling sequence {}",
+        new.name
     )
     .detail("All groups would draw the same values from it.")
     .hint(format!(
@@ -154,7 +154,7 @@ fn interleave_if_due(found: &Sequence, is_replay: bool) -> SqlResult<bool> {
 fn require_room(found: &Sequence, position: Position, series: Series, stride: i32) -> SqlResult<()> {
     let room = convert::room(found, &[], position, series, stride);
     if room.per_group == 0 {
-        return Err(Report::new(Code::ERRCODE_SEQUENCE_GENERATOR_LIMIT_EXCEEDED, format!("sequence {} has too few values left to interleave it", found.name)).detail(format!("Its range must have a value for each of {stride} groups."))
+        return Err(report!(ERRCODE_SEQUENCE_GENERATOR_LIMIT_EXCEEDED, "sequence {} has too few values left to interleave it", found.name).detail(format!("Its range must have a value for each of {stride} groups."))
             .hint(format!(
                 "Give it a wider range. If only one group draws from it, you can then run {}, and narrow the range.",
                 convert::keep_local(found)

@@ -4,7 +4,6 @@
 
 use pg_ha_model::Lsn;
 use pg_ha_model::text::count;
-use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 use serde_json::json;
 
 use super::{slots, tablesync};
@@ -26,11 +25,8 @@ use crate::pg::xact;
 use crate::{guc, shmem};
 
 fn missing(name: &str) -> Report {
-    Report::new(
-        Code::ERRCODE_UNDEFINED_OBJECT,
-        format!("subscription \"{name}\" does not exist"),
-    )
-    .detail("This node has no subscription of that name.")
+    report!(ERRCODE_UNDEFINED_OBJECT, "subscription \"{name}\" does not exist")
+        .detail("This node has no subscription of that name.")
 }
 
 pub(crate) fn require(name: &str) -> SqlResult<Subscription> {
@@ -67,14 +63,7 @@ fn warn_of_deferred(subscription: &Subscription) -> SqlResult<()> {
         return Ok(());
     }
     let quoted: Vec<String> = lost.iter().map(pgrx::spi::quote_literal).collect();
-    Report::new(
-        Code::ERRCODE_WARNING,
-        format!(
-            "discarding {} of subscription \"{}\"",
-            count(lost.len(), "prepared transaction", "prepared transactions"),
-            subscription.name
-        ),
-    )
+    report!(ERRCODE_WARNING, "discarding {} of subscription \"{}\"", count(lost.len(), "prepared transaction", "prepared transactions"), subscription.name)
     .detail(format!(
         "Their changes were stored here to be applied at commit. Their identifiers on the provider are {}.",
         quoted.join(", ")
@@ -99,13 +88,11 @@ fn check_pending_exceptions(subscription: &Subscription) -> SqlResult<()> {
         )
         .is_empty()
     {
-        return Err(Report::new(
-            Code::ERRCODE_OBJECT_IN_USE,
-            format!(
-                "subscription \"{}\" has {} in quarantine",
-                subscription.name,
-                count(pending, "transaction", "transactions")
-            ),
+        return Err(report!(
+            ERRCODE_OBJECT_IN_USE,
+            "subscription \"{}\" has {} in quarantine",
+            subscription.name,
+            count(pending, "transaction", "transactions")
         )
         .detail(
             "Other subscriptions deliver the same changes, but will not deliver the quarantined ones again.",
@@ -113,13 +100,11 @@ fn check_pending_exceptions(subscription: &Subscription) -> SqlResult<()> {
         .hint("Retry them first with ha.exception_retry(), or discard them with ha.exception_discard()."));
     }
     if pending > 0 {
-        Report::new(
-            Code::ERRCODE_WARNING,
-            format!(
-                "{} of subscription \"{}\" will never be applied",
-                count(pending, "quarantined transaction", "quarantined transactions"),
-                subscription.name
-            ),
+        report!(
+            ERRCODE_WARNING,
+            "{} of subscription \"{}\" will never be applied",
+            count(pending, "quarantined transaction", "quarantined transactions"),
+            subscription.name
         )
         .detail("They remain visible in ha.exceptions. A new subscription does not deliver them again.")
         .hint(
@@ -139,13 +124,11 @@ fn warn_of_prepared(subscription: &Subscription) -> SqlResult<()> {
         return Ok(());
     }
     let quoted: Vec<String> = left.iter().map(pgrx::spi::quote_literal).collect();
-    Report::new(
-        Code::ERRCODE_WARNING,
-        format!(
-            "leaving {} of subscription \"{}\" unfinished",
-            count(left.len(), "prepared transaction", "prepared transactions"),
-            subscription.name
-        ),
+    report!(
+        ERRCODE_WARNING,
+        "leaving {} of subscription \"{}\" unfinished",
+        count(left.len(), "prepared transaction", "prepared transactions"),
+        subscription.name
     )
     .detail(format!("Their identifiers are {}.", quoted.join(", ")))
     .hint(
@@ -159,12 +142,10 @@ fn warn_of_prepared(subscription: &Subscription) -> SqlResult<()> {
 /// Warns that the slot is not dropped. This database is a copy of a node or has lost its identity, so the slot may
 /// belong to another database.
 fn warn_slot_not_dropped(subscription: &Subscription) {
-    Report::new(
-        Code::ERRCODE_WARNING,
-        format!(
-            "replication slot \"{}\" on the provider was not dropped",
-            subscription.slot_name
-        ),
+    report!(
+        ERRCODE_WARNING,
+        "replication slot \"{}\" on the provider was not dropped",
+        subscription.slot_name
     )
     .detail("This database is not a node. The slot may belong to the database that it was copied from.")
     .hint(format!(
@@ -201,12 +182,10 @@ fn after_drop(subscription: &Subscription, provider_uid: Option<&str>, members: 
 fn stop(subscription: &Subscription) -> bool {
     let stopped = shmem::stop_subscription(subscription.id, guc::connect_timeout());
     if !stopped {
-        Report::new(
-            Code::ERRCODE_WARNING,
-            format!(
-                "workers of subscription \"{}\" are still stopping",
-                subscription.name
-            ),
+        report!(
+            ERRCODE_WARNING,
+            "workers of subscription \"{}\" are still stopping",
+            subscription.name
         )
         .detail(format!(
             "They did not end within {} s.",
@@ -302,12 +281,10 @@ pub(crate) fn sub_remove_repset(name: &str, set: &str) -> SqlResult<bool> {
         return Ok(false);
     }
     if sets.is_empty() {
-        return Err(Report::new(
-            Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-            format!(
-                "cannot remove the last replication set \"{set}\" from subscription \"{}\"",
-                subscription.name
-            ),
+        return Err(report!(
+            ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+            "cannot remove the last replication set \"{set}\" from subscription \"{}\"",
+            subscription.name
         )
         .detail("A subscription without replication sets receives nothing.")
         .hint("Drop or disable the subscription instead."));
@@ -341,9 +318,9 @@ pub(crate) fn sub_skip_lsn(name: &str, lsn: Option<u64>) -> SqlResult<bool> {
     if let Some(lsn) = lsn.map(Lsn) {
         let progress = Lsn(subscriptions::progress(subscription.id)?);
         let reject = |detail: String| {
-            Report::new(
-                Code::ERRCODE_INVALID_PARAMETER_VALUE,
-                format!("cannot skip transaction ending at LSN {lsn}"),
+            report!(
+                ERRCODE_INVALID_PARAMETER_VALUE,
+                "cannot skip transaction ending at LSN {lsn}"
             )
             .detail(detail)
             .hint("Use the LSN shown in ha.status_subscriptions.last_error.")

@@ -1,10 +1,9 @@
 //! `ha.asked_row`: fetches a row of a replicated table for a subscriber that lacks one of its unchanged TOAST values.
 
 use pgrx::pg_sys::Oid;
-use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 
 use crate::logical::output::fetch_row::{self, FetchRowError, FetchedRow};
-use crate::pg::error::{Report, SqlResult};
+use crate::pg::error::SqlResult;
 
 /// Returns the row, and the table under which its row versions are recorded.
 pub(crate) fn asked_row(
@@ -16,15 +15,15 @@ pub(crate) fn asked_row(
     let asked = fetch_row::table(relation)?
         .filter(|asked| asked.may_be_read)
         .ok_or_else(|| {
-            Report::new(
-                Code::ERRCODE_INSUFFICIENT_PRIVILEGE,
-                format!("permission denied for table {relation}"),
+            report!(
+                ERRCODE_INSUFFICIENT_PRIVILEGE,
+                "permission denied for table {relation}"
             )
             .detail("The table is not in any replication set, and the connection's role cannot read it.")
             .hint("Add it to a replication set again, or grant SELECT on it to that role.")
         })?;
     let row = fetch_row::find(&asked, columns, key, values).map_err(|error| match error {
-        FetchRowError::Table(error) => Report::new(Code::ERRCODE_INSUFFICIENT_PRIVILEGE, error.to_string())
+        FetchRowError::Table(error) => report!(ERRCODE_INSUFFICIENT_PRIVILEGE, error.to_string())
             .detail(
                 error
                     .detail()

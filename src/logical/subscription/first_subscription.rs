@@ -5,13 +5,11 @@
 
 use std::time::{Duration, Instant};
 
-use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
-
 use super::slots;
 use crate::guc;
 use crate::logical::wait::{position, slot_confirm};
 use crate::node::catalog::Node;
-use crate::pg::error::{Report, SqlResult};
+use crate::pg::error::SqlResult;
 use crate::pg::slot::view;
 use crate::pg::{latch, spi};
 
@@ -29,10 +27,7 @@ pub(crate) fn wait_for_provider(provider: &Node) -> SqlResult<()> {
     let running = spi::running_transactions(None)?;
     while !spi::running_transactions(Some(&running))?.is_empty() {
         if began.elapsed() >= guc::slot_timeout() {
-            return Err(Report::new(
-                Code::ERRCODE_LOCK_NOT_AVAILABLE,
-                "timed out waiting for running transactions on this node",
-            )
+            return Err(report!(ERRCODE_LOCK_NOT_AVAILABLE, "timed out waiting for running transactions on this node")
             .detail(format!(
                 "Node \"{}\" subscribes to this node, and must receive their deletes before it sends its own \
                  changes.",
@@ -50,10 +45,7 @@ pub(crate) fn wait_for_provider(provider: &Node) -> SqlResult<()> {
             Some(guc::connect_timeout()),
         )? {
             // Its subscription may be disabled or have an apply delay.
-            Report::new(
-                Code::ERRCODE_WARNING,
-                format!("node \"{}\" has not applied all of this node's changes yet", provider.node_name),
-            )
+            report!(ERRCODE_WARNING, "node \"{}\" has not applied all of this node's changes yet", provider.node_name)
             .detail("A row that was recently deleted here will reappear if that node changes it before applying the \
              delete.")
             .hint("If both nodes change the same rows, re-create the subscription once that node has caught up. See \

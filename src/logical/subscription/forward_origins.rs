@@ -1,10 +1,9 @@
 //! Validation of `forward_origins`, the nodes whose changes a subscription receives in addition to the provider's own.
 
 use pg_ha_replication::origin::forwarding::ALL;
-use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 
 use crate::node::peer::connection::{Peer, Purpose};
-use crate::pg::error::{Report, SqlResult, quoted_list};
+use crate::pg::error::{SqlResult, quoted_list};
 use crate::pg::libpq::InterruptMode;
 
 /// Rejects nodes that the provider does not know, the provider itself (always sent) and the local node (never sent).
@@ -15,7 +14,7 @@ pub(crate) fn require(
     local: &str,
 ) -> SqlResult<()> {
     let reject = |message: String, detail: String| {
-        Err(Report::new(Code::ERRCODE_INVALID_PARAMETER_VALUE, message)
+        Err(report!(ERRCODE_INVALID_PARAMETER_VALUE, message)
             .detail(detail)
             .hint(format!(
                 "Name nodes that \"{provider}\" subscribes to, or \"{ALL}\" for all origins."
@@ -35,9 +34,9 @@ pub(crate) fn require(
             );
         }
         if !known_there.contains(name) {
-            return Err(Report::new(
-                Code::ERRCODE_UNDEFINED_OBJECT,
-                format!("origin \"{name}\" is not known to provider \"{provider}\""),
+            return Err(report!(
+                ERRCODE_UNDEFINED_OBJECT,
+                "origin \"{name}\" is not known to provider \"{provider}\""
             )
             .detail(format!(
                 "The provider knows nodes {}.",

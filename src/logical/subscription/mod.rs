@@ -24,7 +24,6 @@ use pg_ha_join::step::Step;
 use pg_ha_model::slot_name::fingerprint;
 use pg_ha_replication::dump_script::column_order;
 use pg_ha_replication::subscription_options::SubscriptionOptions;
-use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 use serde_json::json;
 
 use crate::guc;
@@ -43,7 +42,7 @@ use crate::node::peer::dsn_checks;
 use crate::node::peer::handshake::{self, Request, Response};
 use crate::node::prerequisites;
 use crate::pg::advisory::AdvisoryLock;
-use crate::pg::error::{Report, SqlResult, quoted_list};
+use crate::pg::error::{SqlResult, quoted_list};
 use crate::pg::libpq::InterruptMode;
 use crate::pg::{server, xact};
 use crate::shmem::{self, tombstone_hints};
@@ -66,9 +65,9 @@ pub(crate) struct NewSubscription {
 /// Keeps other transactions from creating a subscription of this name.
 fn lock_name(name: &str) -> SqlResult<()> {
     if !AdvisoryLock::exclusive(fingerprint(&format!("ha.sub_create {name}")).cast_signed()).try_lock(false) {
-        return Err(Report::new(
-            Code::ERRCODE_OBJECT_IN_USE,
-            format!("subscription \"{name}\" is being created by another session"),
+        return Err(report!(
+            ERRCODE_OBJECT_IN_USE,
+            "subscription \"{name}\" is being created by another session"
         )
         .detail("That session's transaction has not ended yet.")
         .hint("Wait for it to end, or choose another name."));
@@ -79,9 +78,10 @@ fn lock_name(name: &str) -> SqlResult<()> {
 /// Moves the progress back if the new slot starts before it, and warns of that.
 fn rewind_progress(provider: &Node, slot_lsn: u64) -> SqlResult<()> {
     if origins::rewind_progress(&provider.node_uid, slot_lsn)? {
-        Report::new(
-            Code::ERRCODE_WARNING,
-            format!("node \"{}\" was restored to an earlier state", provider.node_name),
+        report!(
+            ERRCODE_WARNING,
+            "node \"{}\" was restored to an earlier state",
+            provider.node_name
         )
         .detail("This node has applied changes that the provider no longer has.")
         .hint("Resynchronize the provider's tables with ha.sub_resync_table(), or reconcile them manually.")
@@ -92,9 +92,9 @@ fn rewind_progress(provider: &Node, slot_lsn: u64) -> SqlResult<()> {
 
 fn require_some_set(sets: &[String]) -> SqlResult<()> {
     if sets.is_empty() {
-        return Err(Report::new(
-            Code::ERRCODE_INVALID_PARAMETER_VALUE,
-            "argument \"replication_sets\" must not be empty",
+        return Err(report!(
+            ERRCODE_INVALID_PARAMETER_VALUE,
+            "argument \"replication_sets\" must not be empty"
         )
         .detail("A subscription without replication sets receives nothing.")
         .hint("Name at least one of the provider's sets, or omit the argument."));
@@ -225,14 +225,7 @@ pub(crate) fn copy_schema(peer: &mut Peer, dsn: &str, schema: Option<String>) ->
 fn warn_of_gap(provider: &Node, slot_lsn: u64) -> SqlResult<()> {
     let (count, example) = copied_progress::tables_behind(&provider.node_uid, slot_lsn)?;
     if let (true, Some(example)) = (count > 0, example) {
-        Report::new(
-            Code::ERRCODE_WARNING,
-            format!(
-                "changes of node \"{}\" may be missing in {} copied from another node",
-                provider.node_name,
-                pg_ha_model::text::count(count, "table", "tables")
-            ),
-        )
+        report!(ERRCODE_WARNING, "changes of node \"{}\" may be missing in {} copied from another node", provider.node_name, pg_ha_model::text::count(count, "table", "tables"))
         .detail(format!(
             "Table {example} was copied before that node had applied all changes that precede the new slot."
         ))
@@ -245,23 +238,20 @@ fn warn_of_gap(provider: &Node, slot_lsn: u64) -> SqlResult<()> {
 
 fn require_capacity(name: &str, existing: &[Subscription]) -> SqlResult<()> {
     if existing.iter().any(|subscription| subscription.name == name) {
-        return Err(Report::new(
-            Code::ERRCODE_DUPLICATE_OBJECT,
-            format!("subscription \"{name}\" already exists"),
-        )
-        .detail("Names of subscriptions are unique within a node.")
-        .hint("Choose another name, or drop the existing subscription with ha.sub_drop()."));
+        return Err(
+            report!(ERRCODE_DUPLICATE_OBJECT, "subscription \"{name}\" already exists")
+                .detail("Names of subscriptions are unique within a node.")
+                .hint("Choose another name, or drop the existing subscription with ha.sub_drop()."),
+        );
     }
     if existing.len() >= usize::try_from(guc::max_subscriptions()).unwrap_or_default() {
-        return Err(
-            Report::new(Code::ERRCODE_PROGRAM_LIMIT_EXCEEDED, "too many subscriptions")
-                .detail(format!(
-                    "The number of subscriptions is {}, and ha.max_subscriptions is {}.",
-                    existing.len(),
-                    guc::max_subscriptions()
-                ))
-                .hint("Raise ha.max_subscriptions in postgresql.conf and restart the server."),
-        );
+        return Err(report!(ERRCODE_PROGRAM_LIMIT_EXCEEDED, "too many subscriptions")
+            .detail(format!(
+                "The number of subscriptions is {}, and ha.max_subscriptions is {}.",
+                existing.len(),
+                guc::max_subscriptions()
+            ))
+            .hint("Raise ha.max_subscriptions in postgresql.conf and restart the server."));
     }
     let load = prerequisites::ReplicationLoad {
         subscriptions: existing.len() + 1,
@@ -288,9 +278,9 @@ fn validate_provider(
     let is = |fact: Option<String>| fact.as_deref() == Some("true");
     let (standby, installed) = (is(facts.next()), is(facts.next()));
     if !installed {
-        return Err(Report::new(
-            Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-            "extension \"pg_ha\" is not installed on the provider",
+        return Err(report!(
+            ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+            "extension \"pg_ha\" is not installed on the provider"
         )
         .detail(format!(
             "It is missing from database \"{database}\" at {}.",
@@ -299,12 +289,11 @@ fn validate_provider(
         .hint("Run in that database: CREATE EXTENSION pg_ha; SELECT ha.node_create('<name>', '<dsn>');"));
     }
     if standby {
-        return Err(Report::new(
-            Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-            "provider is a standby",
-        )
-        .detail(format!("The server at {} is in recovery.", peer.name()))
-        .hint("Pass the connection string of its primary."));
+        return Err(
+            report!(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE, "provider is a standby")
+                .detail(format!("The server at {} is in recovery.", peer.name()))
+                .hint("Pass the connection string of its primary."),
+        );
     }
     dsn_checks::require_role(peer)?;
     require_settings(peer)?;
@@ -314,9 +303,10 @@ fn validate_provider(
         .iter()
         .find(|subscription| subscription.provider_node_id == provider.node_id)
     {
-        return Err(Report::new(
-            Code::ERRCODE_DUPLICATE_OBJECT,
-            format!("subscription to node \"{}\" already exists", provider.node_name),
+        return Err(report!(
+            ERRCODE_DUPLICATE_OBJECT,
+            "subscription to node \"{}\" already exists",
+            provider.node_name
         )
         .detail(format!("It is subscription \"{}\".", other.name))
         .hint("Add replication sets to it with ha.sub_add_repset(), or drop it first."));
@@ -356,22 +346,21 @@ fn require_settings(peer: &mut Peer) -> SqlResult<()> {
 
 fn require_compatible(peer: &Peer, response: &Response, local: &Node, database: &str) -> SqlResult<Node> {
     let Some(provider) = response.node.clone() else {
-        return Err(Report::new(
-            Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-            "provider is not a node",
-        )
-        .detail(format!(
-            "Database \"{database}\" at {} has the extension, but no node was created in it.",
-            peer.name()
-        ))
-        .hint("Run in that database: SELECT ha.node_create('<name>', '<dsn>');"));
+        return Err(
+            report!(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE, "provider is not a node")
+                .detail(format!(
+                    "Database \"{database}\" at {} has the extension, but no node was created in it.",
+                    peer.name()
+                ))
+                .hint("Run in that database: SELECT ha.node_create('<name>', '<dsn>');"),
+        );
     };
     // The origin is the node that created the group, whichever member responds.
     let provider = response.bootstrap_node().cloned().unwrap_or(provider);
     if provider.node_uid == require_origin()?.node_uid {
-        return Err(Report::new(
-            Code::ERRCODE_INVALID_PARAMETER_VALUE,
-            "a node cannot subscribe to itself",
+        return Err(report!(
+            ERRCODE_INVALID_PARAMETER_VALUE,
+            "a node cannot subscribe to itself"
         )
         .detail(format!(
             "{} belongs to this node's group \"{}\".",
@@ -381,9 +370,9 @@ fn require_compatible(peer: &Peer, response: &Response, local: &Node, database: 
         .hint("Pass the connection string of another node."));
     }
     if response.encoding != server::encoding() {
-        return Err(Report::new(
-            Code::ERRCODE_FEATURE_NOT_SUPPORTED,
-            "provider and subscriber have different encodings",
+        return Err(report!(
+            ERRCODE_FEATURE_NOT_SUPPORTED,
+            "provider and subscriber have different encodings"
         )
         .detail(format!(
             "Node \"{}\" has {}, this database has {}.",
@@ -405,9 +394,9 @@ pub(super) fn require_sets(peer: &mut Peer, sets: &[String]) -> SqlResult<()> {
     let known: Vec<String> = rows.into_iter().flatten().flatten().collect();
     match sets.iter().find(|set| !known.contains(set)) {
         None => Ok(()),
-        Some(missing) => Err(Report::new(
-            Code::ERRCODE_UNDEFINED_OBJECT,
-            format!("replication set \"{missing}\" does not exist on the provider"),
+        Some(missing) => Err(report!(
+            ERRCODE_UNDEFINED_OBJECT,
+            "replication set \"{missing}\" does not exist on the provider"
         )
         .detail(format!(
             "{} has replication sets {}.",

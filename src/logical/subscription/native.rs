@@ -3,7 +3,6 @@
 
 use pg_ha_join::checks::some_of;
 use pg_ha_model::sql::quote_identifier;
-use pgrx::PgSqlErrorCode;
 
 use crate::logical::catalog::{membership, residency};
 use crate::node::catalog;
@@ -57,7 +56,7 @@ pub(crate) fn require_no_more(before: &[(String, String)]) -> SqlResult<()> {
 }
 
 fn refusal(message: &str, subscription: &str, tables: &[String]) -> Report {
-    Report::new(PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE, message)
+    report!(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE, message)
         .detail(format!(
             "The rows that subscription \"{subscription}\" writes to {} would stay on this group.",
             some_of(tables)
@@ -89,7 +88,7 @@ pub(crate) fn replicated_tables() -> SqlResult<Vec<(String, String)>> {
         "SELECT srrelid, subname::text, srrelid::regclass::text \
            FROM pg_subscription_rel JOIN pg_subscription s ON s.oid = srsubid ORDER BY 2, 3",
         &[],
-        |row| Ok((row.get(1)?, row.get(2)?, row.get(3)?)),
+        columns!(_, _, _),
     )?;
     let replicated = found
         .into_iter()

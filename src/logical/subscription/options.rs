@@ -71,9 +71,9 @@ fn apply_delay(text: &str) -> SqlResult<i64> {
 pub(crate) fn checked_delay(length: Option<i64>, given: &str) -> SqlResult<i64> {
     match length {
         Some(length) if length >= 0 => Ok(length),
-        _ => Err(Report::new(
-            Code::ERRCODE_INVALID_PARAMETER_VALUE,
-            "apply_delay must not be negative or infinite",
+        _ => Err(report!(
+            ERRCODE_INVALID_PARAMETER_VALUE,
+            "apply_delay must not be negative or infinite"
         )
         .detail(format!("The value given is \"{given}\"."))
         .hint("Use an interval such as '5 minutes', or '0' for no delay.")),
@@ -83,9 +83,9 @@ pub(crate) fn checked_delay(length: Option<i64>, given: &str) -> SqlResult<i64> 
 /// `two_phase` needs `max_prepared_transactions`, and cannot be turned off again.
 fn require_two_phase(before: bool, after: bool) -> SqlResult<()> {
     if before && !after {
-        return Err(Report::new(
-            Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-            "cannot disable option \"two_phase\"",
+        return Err(report!(
+            ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+            "cannot disable option \"two_phase\""
         )
         .detail(
             "The provider's slot sends transactions when they are prepared, and would send them again when \
@@ -97,9 +97,9 @@ fn require_two_phase(before: bool, after: bool) -> SqlResult<()> {
         ));
     }
     if after && !before && server::setting(MAX_PREPARED).is_none_or(|most| most == "0") {
-        return Err(Report::new(
-            Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-            "this server cannot prepare transactions",
+        return Err(report!(
+            ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+            "this server cannot prepare transactions"
         )
         .detail(format!("{MAX_PREPARED} is 0."))
         .hint(format!(

@@ -2,7 +2,6 @@
 
 use pg_ha_model::sql::quote_literal;
 use pg_ha_model::{NodeId, slot_name};
-use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 
 use crate::logical::catalog::pending_cleanup;
 use crate::node::peer::connection::{Peer, PeerError, Purpose};
@@ -32,7 +31,7 @@ pub(crate) fn name(
 
 fn node_id(number: i32) -> SqlResult<NodeId> {
     NodeId::new(u32::try_from(number).unwrap_or_default())
-        .map_err(|error| Report::new(Code::ERRCODE_DATA_CORRUPTED, error.to_string()))
+        .map_err(|error| report!(ERRCODE_DATA_CORRUPTED, error.to_string()))
 }
 
 /// Creates the slot and returns its start LSN. An inactive slot of that name is an orphan and is dropped first.
@@ -52,9 +51,9 @@ pub(crate) fn create(dsn: &str, slot: &str) -> SqlResult<u64> {
     match existing.value().as_deref() {
         None => {}
         Some("true") => {
-            return Err(Report::new(
-                Code::ERRCODE_OBJECT_IN_USE,
-                format!("replication slot \"{slot}\" on the provider is in use"),
+            return Err(report!(
+                ERRCODE_OBJECT_IN_USE,
+                "replication slot \"{slot}\" on the provider is in use"
             )
             .detail(format!("Another process is reading from it on {}.", peer.name()))
             .hint(
@@ -88,9 +87,9 @@ fn creation_error(error: PeerError) -> Report {
     let PeerError::Timeout { peer, seconds } = error else {
         return error.into();
     };
-    Report::new(
-        Code::ERRCODE_LOCK_NOT_AVAILABLE,
-        format!("could not create replication slot on the provider within {seconds} s"),
+    report!(
+        ERRCODE_LOCK_NOT_AVAILABLE,
+        "could not create replication slot on the provider within {seconds} s"
     )
     .detail(format!(
         "Slot creation waits for all running transactions on {peer} to end."
@@ -153,9 +152,9 @@ fn start_lsn(made: Vec<Vec<Option<String>>>, slot: &str) -> SqlResult<u64> {
         .and_then(|position| position.parse::<pg_ha_model::Lsn>().ok())
         .map(|position| position.0)
         .ok_or_else(|| {
-            Report::new(
-                Code::ERRCODE_PROTOCOL_VIOLATION,
-                format!("provider did not return the start LSN of replication slot \"{slot}\""),
+            report!(
+                ERRCODE_PROTOCOL_VIOLATION,
+                "provider did not return the start LSN of replication slot \"{slot}\""
             )
             .detail(format!("The response was {position:?}."))
             .hint("Check that the provider runs PostgreSQL 15 or later.")
@@ -169,9 +168,9 @@ pub(crate) fn warn_not_dropped(slot: &str, provider: &str, error: PeerError) {
         Some(detail) => format!("{}: {detail}", reason.message()),
         None => reason.message().to_owned(),
     };
-    Report::new(
-        Code::ERRCODE_WARNING,
-        format!("could not drop replication slot \"{slot}\" on {provider}"),
+    report!(
+        ERRCODE_WARNING,
+        "could not drop replication slot \"{slot}\" on {provider}"
     )
     .detail(detail)
     .hint(format!(

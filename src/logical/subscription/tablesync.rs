@@ -7,7 +7,6 @@ use std::time::{Duration, Instant};
 use pg_ha_model::Lsn;
 use pg_ha_replication::dump_script::Extension;
 use pgrx::pg_sys::Oid;
-use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 use serde_json::json;
 
 use super::alter;
@@ -75,9 +74,9 @@ pub(super) fn request_copies(subscription_id: i32, found: &[NewTable]) -> SqlRes
 /// Dumps the schema of the provider's database.
 pub(crate) fn dump_schema(dsn: &str, is_other_version: bool) -> SqlResult<String> {
     schema_dump::dump(dsn, is_other_version).map_err(|error| {
-        Report::new(
-            Code::ERRCODE_EXTERNAL_ROUTINE_EXCEPTION,
-            "could not dump the schema of the provider's database",
+        report!(
+            ERRCODE_EXTERNAL_ROUTINE_EXCEPTION,
+            "could not dump the schema of the provider's database"
         )
         .detail(format!("{error}."))
         .hint(
@@ -106,21 +105,19 @@ pub(super) fn restore_schema(script: &str, extensions: Vec<Extension>) -> SqlRes
 pub(crate) fn sub_resync_table(name: &str, relation: Oid, truncate: bool) -> SqlResult<bool> {
     let subscription = alter::require(name)?;
     let table = relation::by_oid(relation)?.ok_or_else(|| {
-        Report::new(
-            Code::ERRCODE_UNDEFINED_TABLE,
-            format!("relation with OID {} does not exist", relation.to_u32()),
+        report!(
+            ERRCODE_UNDEFINED_TABLE,
+            "relation with OID {} does not exist",
+            relation.to_u32()
         )
         .detail("It may have been dropped concurrently.")
         .hint("Name a table that exists.")
     })?;
     let shown = table.quoted();
     if !matches!(table.kind, 'r' | 'p') || table.persistence != 'p' || table.is_system {
-        return Err(Report::new(
-            Code::ERRCODE_WRONG_OBJECT_TYPE,
-            format!("cannot copy relation {shown}"),
-        )
-        .detail("It is not a permanent user table.")
-        .hint("Name an ordinary or a partitioned table."));
+        return Err(report!(ERRCODE_WRONG_OBJECT_TYPE, "cannot copy relation {shown}")
+            .detail("It is not a permanent user table.")
+            .hint("Name an ordinary or a partitioned table."));
     }
     require_idle(&subscription, &table.schema, &table.name, &shown)?;
     let mut peer = Peer::connect(
@@ -134,9 +131,9 @@ pub(crate) fn sub_resync_table(name: &str, relation: Oid, truncate: bool) -> Sql
         Some((&table.schema, &table.name)),
     )?;
     let Some(found) = found.into_iter().next() else {
-        return Err(Report::new(
-            Code::ERRCODE_UNDEFINED_OBJECT,
-            format!("provider does not publish table {shown} to this subscription"),
+        return Err(report!(
+            ERRCODE_UNDEFINED_OBJECT,
+            "provider does not publish table {shown} to this subscription"
         )
         .detail(format!(
             "On {}, no table is published under that name by the subscription's replication sets: {}.",
@@ -177,12 +174,11 @@ fn require_idle(subscription: &Subscription, schema: &str, name: &str, shown: &s
     if !running {
         return Ok(());
     }
-    Err(Report::new(
-        Code::ERRCODE_OBJECT_IN_USE,
-        format!("table {shown} is already being copied"),
+    Err(
+        report!(ERRCODE_OBJECT_IN_USE, "table {shown} is already being copied")
+            .detail(format!("Subscription \"{}\" is copying it.", subscription.name))
+            .hint("Wait for the copy with ha.sub_wait_for_sync(), or stop it with ha.sub_disable()."),
     )
-    .detail(format!("Subscription \"{}\" is copying it.", subscription.name))
-    .hint("Wait for the copy with ha.sub_wait_for_sync(), or stop it with ha.sub_disable()."))
 }
 
 /// Cancels the copy of a table. The table need not exist on either node.
@@ -190,23 +186,20 @@ pub(crate) fn sub_cancel_copy(name: &str, table: &str) -> SqlResult<bool> {
     let subscription = alter::require(name)?;
     let mut found = tables::named(subscription.id, table)?;
     let Some((table_id, shown, due)) = found.pop() else {
-        return Err(Report::new(
-            Code::ERRCODE_UNDEFINED_OBJECT,
-            format!(
-                "subscription \"{}\" has no copy of table \"{table}\"",
-                subscription.name
-            ),
+        return Err(report!(
+            ERRCODE_UNDEFINED_OBJECT,
+            "subscription \"{}\" has no copy of table \"{table}\"",
+            subscription.name
         )
         .detail("No copy was requested for a table of that name.")
         .hint("See ha.copied_tables for current and past copies."));
     };
     if let Some((_, other, _)) = found.pop() {
-        return Err(Report::new(
-            Code::ERRCODE_AMBIGUOUS_PARAMETER,
-            format!("table name \"{table}\" is ambiguous"),
-        )
-        .detail(format!("It could refer to {shown} or {other}."))
-        .hint("Qualify the name with its schema."));
+        return Err(
+            report!(ERRCODE_AMBIGUOUS_PARAMETER, "table name \"{table}\" is ambiguous")
+                .detail(format!("It could refer to {shown} or {other}."))
+                .hint("Qualify the name with its schema."),
+        );
     }
     if !due {
         return Ok(false);
@@ -215,10 +208,7 @@ pub(crate) fn sub_cancel_copy(name: &str, table: &str) -> SqlResult<bool> {
         return Ok(false);
     };
     if replaces || tables::oid_of(&shown)?.is_some() && tables::holds_rows(&shown)? {
-        Report::new(
-            Code::ERRCODE_WARNING,
-            format!("table {shown} may lack changes of its provider"),
-        )
+        report!(ERRCODE_WARNING, "table {shown} may lack changes of its provider")
         .detail("Changes made on the provider since the copy was requested were skipped and will not be sent again.")
         .hint("Resynchronize the table with ha.sub_resync_table(), or compare its rows with the provider's.")
         .warn();
@@ -273,17 +263,19 @@ pub(crate) fn sub_wait_for_sync(name: &str, timeout: Option<Duration>) -> SqlRes
         match now {
             Some(now) if now.enabled => {}
             Some(_) => {
-                return Err(Report::new(
-                    Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-                    format!("subscription \"{}\" is disabled", subscription.name),
+                return Err(report!(
+                    ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+                    "subscription \"{}\" is disabled",
+                    subscription.name
                 )
                 .detail("A disabled subscription does not copy or apply anything.")
                 .hint("Enable it with ha.sub_enable()."));
             }
             None => {
-                return Err(Report::new(
-                    Code::ERRCODE_UNDEFINED_OBJECT,
-                    format!("subscription \"{}\" was dropped", subscription.name),
+                return Err(report!(
+                    ERRCODE_UNDEFINED_OBJECT,
+                    "subscription \"{}\" was dropped",
+                    subscription.name
                 )
                 .detail("It was dropped while this session waited for it.")
                 .hint("See ha.subscriptions for the existing subscriptions."));
@@ -297,7 +289,7 @@ pub(crate) fn sub_wait_for_sync(name: &str, timeout: Option<Duration>) -> SqlRes
         if let Some(error) = error
             && last_warning.as_ref() != Some(&error)
         {
-            Report::new(Code::ERRCODE_WARNING, error.clone())
+            report!(ERRCODE_WARNING, error.clone())
                 .detail("The copy is retried automatically, and this session continues to wait.")
                 .hint("Fix the cause of the error. See ha.status_tables for the state of each table.")
                 .warn();

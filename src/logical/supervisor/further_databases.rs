@@ -12,7 +12,7 @@ use crate::group::databases::unregister;
 use crate::node::catalog::{self, Node};
 use crate::node::peer::handshake::{self, NodeMergePlan};
 use crate::node::{group_members, identity};
-use crate::pg::error::{LastLogged, Report, SqlResult};
+use crate::pg::error::{LastLogged, SqlResult};
 use crate::pg::{bgworker, injection, server, spi};
 use crate::shmem::databases::{self, Registration};
 use crate::shmem::{self, fence};
@@ -56,9 +56,9 @@ fn start(further: &Registration) -> SqlResult<()> {
         return unregister(further.oid);
     }
     bgworker::start_supervisor(further.oid).map(drop).ok_or_else(|| {
-        Report::new(
-            Code::ERRCODE_CONFIGURATION_LIMIT_EXCEEDED,
-            "all max_worker_processes are in use",
+        report!(
+            ERRCODE_CONFIGURATION_LIMIT_EXCEEDED,
+            "all max_worker_processes are in use"
         )
     })
 }

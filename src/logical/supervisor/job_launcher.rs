@@ -4,11 +4,10 @@
 use std::sync::atomic::Ordering::Acquire;
 use std::time::Duration;
 
-use pgrx::PgSqlErrorCode as Code;
 use pgrx::bgworkers::{BackgroundWorkerStatus, DynamicBackgroundWorker};
 
 use crate::logical::catalog::{ddl_jobs, ddl_locks};
-use crate::pg::error::{LastLogged, Report, SqlResult};
+use crate::pg::error::{LastLogged, SqlResult};
 use crate::pg::{bgworker, latch, spi};
 use crate::shmem::freeze;
 
@@ -46,9 +45,9 @@ impl JobLauncher {
             return Ok(());
         }
         let is_full = || {
-            Report::new(
-                Code::ERRCODE_CONFIGURATION_LIMIT_EXCEEDED,
-                "all max_worker_processes are in use",
+            report!(
+                ERRCODE_CONFIGURATION_LIMIT_EXCEEDED,
+                "all max_worker_processes are in use"
             )
         };
         self.worker = Some(bgworker::start_job_worker().ok_or_else(is_full)?);

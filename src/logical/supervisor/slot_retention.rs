@@ -10,7 +10,6 @@ use crate::guc;
 use crate::node::events::{self, Severity};
 use crate::node::lost_slot;
 use crate::pg::bgworker;
-use crate::pg::error::Report;
 use crate::pg::latch;
 use crate::pg::slot::view::{self, Retaining};
 use crate::pg::slot::{self};
@@ -99,7 +98,7 @@ fn report_invalidated(slot: &Retaining, limit: u64) {
     } else {
         lost_slot::advice_for_slot(&slot.name)
     };
-    Report::new(PgSqlErrorCode::ERRCODE_CONFIGURATION_LIMIT_EXCEEDED, what.clone())
+    report!(ERRCODE_CONFIGURATION_LIMIT_EXCEEDED, what.clone())
         .detail(format!(
             "ha.max_slot_retained allows {limit} bytes. The slot's restart LSN was {} and its confirmed LSN was {}.",
             slot.restart,

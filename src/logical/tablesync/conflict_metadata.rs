@@ -1,7 +1,5 @@
 //! Conflict metadata that is copied with a table: row versions, tombstones and parked rows.
 
-use pgrx::prelude::*;
-
 use super::copy::{self as copy_in, Format};
 use super::provider::{ProviderTable, SnapshotInfo};
 use super::worker::{Failure, SyncJob, SyncTable};
@@ -15,7 +13,6 @@ use crate::logical::catalog::subscription_tables::{self as catalog, ExistingRows
 use crate::logical::catalog::{parked_rows, row_versions, tombstones};
 use crate::logical::conflict::{parked_rows as conflict_parked_rows, sync_versions};
 use crate::pg::bgworker;
-use crate::pg::error::Report;
 use crate::pg::walreceiver::Connection;
 use crate::shmem::tombstone_hints;
 
@@ -73,10 +70,7 @@ pub(super) fn copy_row_versions(
     }
     if copied >= limit.unsigned_abs().into() {
         let name = piece.table.qualified_name();
-        Report::new(
-            PgSqlErrorCode::ERRCODE_SUCCESSFUL_COMPLETION,
-            format!("pg_ha did not copy all row versions of table \"{name}\""),
-        )
+        report!(ERRCODE_SUCCESSFUL_COMPLETION, "pg_ha did not copy all row versions of table \"{name}\"")
         .detail(format!(
             "The limit \"ha.max_row_versions\" ({limit}) has been reached. The other rows count as older than \
              \"ha.conflict_horizon\"."

@@ -11,7 +11,6 @@ use crate::logical::apply::exec::ApplyError;
 use crate::logical::apply::exec::target::Target;
 use crate::pg::bulk_insert::TupleBatch;
 use crate::pg::compat;
-use crate::pg::error::Report;
 use crate::pg::run_as::Operation;
 use crate::pg::walreceiver::{Connection, StreamError};
 
@@ -345,5 +344,5 @@ unsafe extern "C-unwind" fn read(buffer: *mut core::ffi::c_void, min_bytes: i32,
 
 /// Raises the error of a connection that fails during a COPY.
 pub(super) fn raise(error: &StreamError) -> ! {
-    Report::new(PgSqlErrorCode::ERRCODE_CONNECTION_FAILURE, error.to_string()).raise()
+    report!(ERRCODE_CONNECTION_FAILURE, error.to_string()).raise()
 }

@@ -28,7 +28,7 @@ pub(crate) fn defer(table: Oid) -> Result<Vec<Oid>, Error> {
             with_partitions("$1")
         ),
         &[table.into()],
-        |row| Ok((row.get::<Oid>(1)?, row.get::<String>(2)?, row.get::<bool>(3)?)),
+        columns!(Oid, String, bool),
     )?;
     if parts.is_empty() || parts.iter().any(|(_, _, triggers)| *triggers) {
         return Ok(Vec::new());
@@ -79,7 +79,7 @@ pub(crate) fn unchecked(table: Oid) -> Result<Vec<(Oid, bool)>, Error> {
             with_partitions("$1")
         ),
         &[table.into()],
-        |row| Ok((row.get(1)?, row.get(2)?)),
+        columns!(_, _),
     )
 }
 
@@ -128,7 +128,7 @@ pub(crate) fn build(index: Oid) -> Result<(), Error> {
         "SELECT indexrelid::pg_catalog.regclass::text, indrelid, indexprs IS NOT NULL OR indpred IS NOT NULL \
            FROM pg_catalog.pg_index WHERE indexrelid = $1",
         &[index.into()],
-        |row| Ok((row.get(1)?, row.get(2)?, row.get(3)?)),
+        columns!(_, _, _),
     )?
     .ok_or(Error::Null { column: 1 })?;
     let statement = format!("REINDEX INDEX {name}");

@@ -122,10 +122,7 @@ pub(super) fn copy(
     }
     if complete != ranges {
         let message = format!("range workers copied only {complete} of {ranges} ranges");
-        return Err(Failure::Raised(Report::new(
-            PgSqlErrorCode::ERRCODE_INTERNAL_ERROR,
-            message,
-        )));
+        return Err(Failure::Raised(report!(ERRCODE_INTERNAL_ERROR, message)));
     }
     log!(
         "pg_ha loaded table {} in {ranges} ranges, with range workers: {started}",
@@ -210,7 +207,7 @@ fn lock_and_measure(connection: &mut Connection, described: &ProviderTable) -> R
 
 fn invalid_task(error: &serde_json::Error) -> Report {
     let message = format!("could not pass the task to a range worker: {error}");
-    Report::new(PgSqlErrorCode::ERRCODE_INTERNAL_ERROR, message)
+    report!(ERRCODE_INTERNAL_ERROR, message)
 }
 
 /// A range worker: sends the rows of each range that it claims, and then an empty message. One that cannot begin claims
@@ -273,9 +270,9 @@ pub(crate) fn run(worker: &ParallelWorker) {
     );
     let same = connection.query(&query, 1);
     if same.unwrap_or_else(|error| copy_in::raise(&error)).is_empty() {
-        Report::new(
-            PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-            Failure::Renamed.to_string(),
+        report!(
+            ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+            Failure::Renamed.to_string()
         )
         .raise();
     }

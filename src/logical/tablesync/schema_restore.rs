@@ -28,7 +28,7 @@ pub(crate) fn extensions(peer: &mut Peer) -> SqlResult<Vec<Extension>> {
     let available: Vec<(String, String)> = spi::read(
         "SELECT quote_ident(name), quote_literal(version) FROM pg_catalog.pg_available_extension_versions",
         &[],
-        |row| Ok((row.get(1)?, row.get(2)?)),
+        columns!(_, _),
     )?;
     let extension = |row: Vec<Option<String>>| {
         let [name, owner, version] = row.try_into().ok()?;
@@ -196,7 +196,7 @@ pub(crate) fn run_as_grantor(part: &Part) -> SqlResult<()> {
                 let message = format!(
                     "could not keep role {role} as the grantor of a privilege or the owner of an extension"
                 );
-                Report::new(Code::ERRCODE_WARNING, message)
+                report!(ERRCODE_WARNING, message)
                     .detail(sentence(error.message()))
                     .hint("A superuser has run the statement instead. See ha.schema_diff().")
                     .warn();
@@ -217,7 +217,7 @@ fn run_as_role(part: &Part, role: &str) -> SqlResult<()> {
                             AND NOT pg_catalog.has_schema_privilege(r::oid, n.oid, 'USAGE')) \
            FROM CAST($1 AS pg_catalog.regrole) r",
         &[role.into(), part.schemas().into()],
-        |row| Ok((row.get(1)?, row.maybe(2)?)),
+        columns!(_, Option<_>),
     )?
     .pop()
     .ok_or(spi::Error::Null { column: 1 })?;

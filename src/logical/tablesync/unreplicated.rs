@@ -1,7 +1,6 @@
 //! The copy of tables that no stream follows: extensions' configuration tables and unlogged tables, during a join.
 
 use pg_ha_join::request::UnreplicatedTable;
-use pgrx::PgSqlErrorCode as Code;
 use pgrx::pg_sys::Oid;
 
 use super::copy::{self as copy_in, Format};
@@ -46,16 +45,13 @@ fn local_columns(table: &UnreplicatedTable) -> SqlResult<(Oid, Vec<usize>)> {
                                 JOIN pg_attribute a ON a.attrelid = t AND a.attname = (parse_ident(c.name))[1] ORDER BY place) \
            FROM to_regclass($1) t WHERE t IS NOT NULL",
         &[table.name.as_str().into(), table.columns.clone().into()],
-        |row| Ok((row.get::<Oid>(1)?, row.get::<Vec<i32>>(2)?)),
+        columns!(Oid, Vec<i32>),
     )?;
     match found {
         Some((oid, columns)) if columns.len() == table.columns.len() => {
             Ok((oid, columns.into_iter().map(|column| column as usize).collect()))
         }
-        _ => Err(Report::new(
-            Code::ERRCODE_UNDEFINED_TABLE,
-            format!("could not copy table {}", table.name),
-        )
+        _ => Err(report!(ERRCODE_UNDEFINED_TABLE, "could not copy table {}", table.name)
         .detail("It is missing on this node, or lacks a column of the source's.")
         .hint("If it belongs to an extension, give that the same version on both servers, and join again.")),
     }

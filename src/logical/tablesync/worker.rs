@@ -127,7 +127,7 @@ impl From<spi::Error> for Failure {
 impl Failure {
     /// A connection that is lost without an error from the provider or libpq.
     pub(super) fn lost(reason: &str) -> Failure {
-        Failure::Lost(Report::new(PgSqlErrorCode::ERRCODE_CONNECTION_FAILURE, reason))
+        Failure::Lost(report!(ERRCODE_CONNECTION_FAILURE, reason))
     }
 
     /// The error as users see it.

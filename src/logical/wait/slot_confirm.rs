@@ -3,11 +3,10 @@
 use std::time::{Duration, Instant};
 
 use pg_ha_model::{Backoff, Millis};
-use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 
 use super::position;
 use crate::node::local::local_node;
-use crate::pg::error::{Report, SqlResult, quoted_list};
+use crate::pg::error::{SqlResult, quoted_list};
 use crate::pg::slot::view;
 use crate::pg::{self, latch, server};
 
@@ -74,9 +73,9 @@ fn require(slot_name: Option<&str>) -> SqlResult<()> {
         return Ok(());
     }
     let known = view::confirmed(None)?;
-    Err(Report::new(
-        Code::ERRCODE_UNDEFINED_OBJECT,
-        format!("replication slot \"{name}\" does not exist"),
+    Err(report!(
+        ERRCODE_UNDEFINED_OBJECT,
+        "replication slot \"{name}\" does not exist"
     )
     .detail(if known.is_empty() {
         "This node has no subscribers.".to_owned()

@@ -8,7 +8,6 @@ use std::time::{Duration, Instant};
 
 use pg_ha_model::Lsn;
 use pg_ha_replication::origin::forwarding;
-use pgrx::PgSqlErrorCode as Code;
 
 use super::position;
 use crate::guc;
@@ -142,9 +141,10 @@ fn wait_on_provider(
                 .parse::<Lsn>()
                 .map(|marker| Some(marker.0))
                 .map_err(|error| {
-                    Report::new(
-                        Code::ERRCODE_PROTOCOL_VIOLATION,
-                        format!("{} returned an invalid LSN: {error}", peer.name()),
+                    report!(
+                        ERRCODE_PROTOCOL_VIOLATION,
+                        "{} returned an invalid LSN: {error}",
+                        peer.name()
                     )
                 });
         }
@@ -160,9 +160,9 @@ fn unknown(origin: &str) -> SqlResult<Report> {
         .iter()
         .map(|subscription| format!("\"{}\"", subscription.provider_name))
         .collect();
-    let report = Report::new(
-        Code::ERRCODE_UNDEFINED_OBJECT,
-        format!("no subscription on this node receives changes of origin \"{origin}\""),
+    let report = report!(
+        ERRCODE_UNDEFINED_OBJECT,
+        "no subscription on this node receives changes of origin \"{origin}\""
     );
     if providers.is_empty() {
         return Ok(report

@@ -2,11 +2,9 @@
 
 use std::net::{ToSocketAddrs, UdpSocket};
 
-use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
-
 use super::connection::{Peer, Purpose, parse_dsn};
 use crate::pg::advisory::AdvisoryLock;
-use crate::pg::error::{Report, SqlResult};
+use crate::pg::error::SqlResult;
 use crate::pg::libpq::InterruptMode;
 use crate::pg::{server, spi};
 
@@ -18,9 +16,9 @@ use crate::pg::{server, spi};
 pub(crate) fn require_local_dsn(dsn: &str) -> SqlResult<()> {
     let key = spi::random_key()?;
     if !AdvisoryLock::exclusive(key).try_lock(false) {
-        return Err(Report::new(
-            Code::ERRCODE_INTERNAL_ERROR,
-            "could not acquire a random advisory lock",
+        return Err(report!(
+            ERRCODE_INTERNAL_ERROR,
+            "could not acquire a random advisory lock"
         ));
     }
     let mut peer = Peer::connect(dsn, Purpose::Sql, InterruptMode::Interruptible)?;
@@ -50,31 +48,19 @@ pub(crate) fn require_local_dsn(dsn: &str) -> SqlResult<()> {
     let database = server::database_name(server::database_oid()).unwrap_or_default();
     let hint = "Pass the connection string that other nodes use to reach this server and database.";
     let report = if column(1) != here {
-        Report::new(
-            Code::ERRCODE_INVALID_PARAMETER_VALUE,
-            "DSN points to another server",
-        )
-        .detail(format!(
+        report!(ERRCODE_INVALID_PARAMETER_VALUE, "DSN points to another server").detail(format!(
             "{} has system identifier {}, this server has {here}.",
             peer.name(),
             column(1)
         ))
     } else if column(0) != database {
-        Report::new(
-            Code::ERRCODE_INVALID_PARAMETER_VALUE,
-            "DSN points to another database",
-        )
-        .detail(format!(
+        report!(ERRCODE_INVALID_PARAMETER_VALUE, "DSN points to another database").detail(format!(
             "{} is database \"{}\", this is database \"{database}\".",
             peer.name(),
             column(0)
         ))
     } else {
-        Report::new(
-            Code::ERRCODE_INVALID_PARAMETER_VALUE,
-            "DSN points to another server",
-        )
-        .detail(format!(
+        report!(ERRCODE_INVALID_PARAMETER_VALUE, "DSN points to another server").detail(format!(
             "{} has this server's system identifier, {here}, but is a standby or a copy of it.",
             peer.name()
         ))
@@ -94,15 +80,14 @@ pub(crate) fn require_local_address(dsn: &str) -> SqlResult<()> {
     if hosts.split(',').any(is_this_host) && ports.any(|other| other == port) {
         return Ok(());
     }
-    Err(Report::new(
-        Code::ERRCODE_INVALID_PARAMETER_VALUE,
-        "DSN points to another server",
+    Err(
+        report!(ERRCODE_INVALID_PARAMETER_VALUE, "DSN points to another server")
+            .detail(format!(
+                "\"{}\" does not have an address of this host and port {port}.",
+                conninfo.to_masked()
+            ))
+            .hint("If it does lead here, let pg_hba.conf admit its role without a password for this call."),
     )
-    .detail(format!(
-        "\"{}\" does not have an address of this host and port {port}.",
-        conninfo.to_masked()
-    ))
-    .hint("If it does lead here, let pg_hba.conf admit its role without a password for this call."))
 }
 
 fn is_this_host(host: &str) -> bool {
@@ -139,9 +124,9 @@ pub(crate) fn require_role(peer: &mut Peer) -> SqlResult<()> {
     if missing.is_empty() {
         return Ok(());
     }
-    Err(Report::new(
-        Code::ERRCODE_INSUFFICIENT_PRIVILEGE,
-        format!("role \"{role}\" in the DSN lacks required privileges"),
+    Err(report!(
+        ERRCODE_INSUFFICIENT_PRIVILEGE,
+        "role \"{role}\" in the DSN lacks required privileges"
     )
     .detail(format!(
         "On {}, the role lacks {}.",

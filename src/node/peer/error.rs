@@ -18,16 +18,16 @@ impl From<PeerError> for Report {
     fn from(error: PeerError) -> Report {
         let summary = error.to_string();
         match error {
-            PeerError::Dsn(reason) => Report::new(
-                Code::ERRCODE_INVALID_PARAMETER_VALUE,
-                "DSN is not a valid connection string",
+            PeerError::Dsn(reason) => report!(
+                ERRCODE_INVALID_PARAMETER_VALUE,
+                "DSN is not a valid connection string"
             )
             .detail(sentence(&reason.to_string()))
             .hint(DSN_SYNTAX),
-            PeerError::Empty => Report::new(Code::ERRCODE_INVALID_PARAMETER_VALUE, summary)
+            PeerError::Empty => report!(ERRCODE_INVALID_PARAMETER_VALUE, summary)
                 .detail("It specifies neither a host nor a database.")
                 .hint(DSN_SYNTAX),
-            PeerError::Option(_) => Report::new(Code::ERRCODE_INVALID_PARAMETER_VALUE, summary)
+            PeerError::Option(_) => report!(ERRCODE_INVALID_PARAMETER_VALUE, summary)
                 .detail("pg_ha sets this option for each connection.")
                 .hint("Remove it from the DSN."),
             PeerError::Connect {
@@ -35,20 +35,19 @@ impl From<PeerError> for Report {
                 sqlstate,
                 message,
             } => connect(&peer, sqlstate.as_deref(), &message),
-            PeerError::ConnectTimeout { peer, seconds } => Report::new(
-                Code::ERRCODE_SQLCLIENT_UNABLE_TO_ESTABLISH_SQLCONNECTION,
-                format!("could not connect to {peer}"),
+            PeerError::ConnectTimeout { peer, seconds } => report!(
+                ERRCODE_SQLCLIENT_UNABLE_TO_ESTABLISH_SQLCONNECTION,
+                "could not connect to {peer}"
             )
             .detail(format!("The server did not respond within {seconds} s."))
             .hint("Check host, port and firewalls, or allow more time with ha.connect_timeout."),
-            PeerError::Timeout { .. } => Report::new(Code::ERRCODE_CONNECTION_FAILURE, summary)
+            PeerError::Timeout { .. } => report!(ERRCODE_CONNECTION_FAILURE, summary)
                 .hint("Check what is blocking that server, or raise ha.connect_timeout."),
-            PeerError::Lost { peer, message } => Report::new(
-                Code::ERRCODE_CONNECTION_FAILURE,
-                format!("lost the connection to {peer}"),
-            )
-            .detail(sentence(&message))
-            .hint("See that server's log."),
+            PeerError::Lost { peer, message } => {
+                report!(ERRCODE_CONNECTION_FAILURE, "lost the connection to {peer}")
+                    .detail(sentence(&message))
+                    .hint("See that server's log.")
+            }
             PeerError::Server { error: found, .. } => {
                 let mut report = Report::new(code_of_sqlstate(&found.sqlstate), summary);
                 if let Some(detail) = found.detail {
@@ -59,8 +58,8 @@ impl From<PeerError> for Report {
                 }
                 report
             }
-            PeerError::Interrupted { .. } => Report::new(Code::ERRCODE_QUERY_CANCELED, summary),
-            PeerError::Local { .. } => Report::new(Code::ERRCODE_INSUFFICIENT_RESOURCES, summary),
+            PeerError::Interrupted { .. } => report!(ERRCODE_QUERY_CANCELED, summary),
+            PeerError::Local { .. } => report!(ERRCODE_INSUFFICIENT_RESOURCES, summary),
         }
     }
 }

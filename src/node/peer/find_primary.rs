@@ -115,7 +115,7 @@ fn ask(
     timeout: Duration,
 ) -> Result<(Peer, Response), FindPrimaryError> {
     let mut peer = Peer::connect_within(dsn, Purpose::Sql, interrupts, timeout).map_err(|error| {
-        let report = Report::new(PgSqlErrorCode::ERRCODE_CONNECTION_FAILURE, error.to_string());
+        let report = report!(ERRCODE_CONNECTION_FAILURE, error.to_string());
         match error {
             PeerError::Connect { sqlstate, .. } if libpq::is_rejection(sqlstate.as_deref()) => {
                 FindPrimaryError::Rejected(report)

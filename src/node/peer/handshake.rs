@@ -9,7 +9,6 @@
 use pg_ha_model::Release;
 use pg_ha_model::sql::quote_literal;
 use pg_ha_model::{Epoch, uid};
-use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
@@ -184,12 +183,9 @@ fn serialize_request(request: &Request) -> SqlResult<String> {
 }
 
 pub(crate) fn invalid(what: &str, error: &serde_json::Error) -> Report {
-    Report::new(
-        Code::ERRCODE_INVALID_PARAMETER_VALUE,
-        format!("invalid node exchange {what}"),
-    )
-    .detail(sentence(&error.to_string()))
-    .hint("This function is called by other nodes. Install the same version of pg_ha on all of them.")
+    report!(ERRCODE_INVALID_PARAMETER_VALUE, "invalid node exchange {what}")
+        .detail(sentence(&error.to_string()))
+        .hint("This function is called by other nodes. Install the same version of pg_ha on all of them.")
 }
 
 /// The catalog changes that merge another node's list of nodes.
@@ -288,10 +284,7 @@ pub(crate) fn plan(
 
 /// The error for a server that both sides know, but by two of its databases.
 fn other_database(node: &Node, theirs: &str) -> Report {
-    Report::new(
-        Code::ERRCODE_INVALID_PARAMETER_VALUE,
-        "DSN points to another database",
-    )
+    report!(ERRCODE_INVALID_PARAMETER_VALUE, "DSN points to another database")
     .detail(format!(
         "This database and that of {theirs} replicate with different databases of node \"{}\".",
         node.node_name
@@ -311,10 +304,7 @@ fn duplicate(here: &Node, there: &Node, what: &str, value: &str, theirs: &str) -
     } else {
         format!("\"{value}\"")
     };
-    Report::new(
-        Code::ERRCODE_DUPLICATE_OBJECT,
-        format!("{what} {value} is used by two nodes"),
-    )
+    report!(ERRCODE_DUPLICATE_OBJECT, "{what} {value} is used by two nodes")
     .detail(format!(
         "This node knows {}, but {theirs} knows {}.",
         describe(here),
@@ -353,9 +343,10 @@ pub(crate) fn merge(
     let plan = plan(&known, &incoming, from, theirs)?;
     let total = known.len() + plan.insert.len();
     if total > usize::try_from(guc::max_nodes()).unwrap_or_default() {
-        return Err(Report::new(
-            Code::ERRCODE_PROGRAM_LIMIT_EXCEEDED,
-            format!("too many nodes for node \"{}\"", local.node_name),
+        return Err(report!(
+            ERRCODE_PROGRAM_LIMIT_EXCEEDED,
+            "too many nodes for node \"{}\"",
+            local.node_name
         )
         .detail(format!(
             "The node would know {total} nodes, but \"ha.max_nodes\" is {}.",
@@ -387,9 +378,9 @@ fn without_parted(incoming: &[Node], from: Option<&str>) -> SqlResult<Vec<Node>>
 
 /// The refusal of a group that returns after it was parted.
 pub(crate) fn parted_error(group: &str) -> Report {
-    Report::new(
-        Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-        format!("node \"{group}\" was parted from the cluster"),
+    report!(
+        ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+        "node \"{group}\" was parted from the cluster"
     )
     .detail("It has missed changes, and may have changes that the cluster lacks.")
     .hint("To bring that server back, run ha.node_drop() on it, and ha.node_join() in a new, empty database.")

@@ -7,13 +7,11 @@
 use std::cell::Cell;
 use std::ffi::c_int;
 
-use pgrx::PgSqlErrorCode as Code;
 use pgrx::pg_sys::Oid;
 
 use super::state::{Mode, Restore, State};
 use super::user::{SessionUser, UserContext};
 use super::{Author, NOBODY, callers, temporary, user_path};
-use crate::pg::error::Report;
 use crate::pg::function::{self, Function};
 use crate::pg::server::SettingsLevel;
 use crate::pg::session::is_superuser;
@@ -127,9 +125,10 @@ fn check_expression(state: State, function: Oid) {
         return;
     }
     REFUSED.set(Some(role));
-    Report::new(
-        Code::ERRCODE_INSUFFICIENT_PRIVILEGE,
-        format!("cannot call function {} as a superuser", function.label()),
+    report!(
+        ERRCODE_INSUFFICIENT_PRIVILEGE,
+        "cannot call function {} as a superuser",
+        function.label()
     )
     .detail("The statement evaluates an expression that a less privileged role has written.")
     .hint("Give the object, its partitions and its domains one owner, who may execute the function.")
@@ -151,12 +150,10 @@ fn has_server_switched(state: State, context: UserContext) -> bool {
 
 fn require_trusted(function: Function) {
     if !is_superuser(function.owner) {
-        Report::new(
-            Code::ERRCODE_INTERNAL_ERROR,
-            format!(
-                "cannot call function {} with the privileges of pg_ha",
-                function.label()
-            ),
+        report!(
+            ERRCODE_INTERNAL_ERROR,
+            "cannot call function {} with the privileges of pg_ha",
+            function.label()
         )
         .detail("The function does not belong to a superuser, so it was not run.")
         .hint("Report this as described in pg_ha's SECURITY.md.")

@@ -1,10 +1,8 @@
 //! The temporary schema: a function with a path of its own searches it first, also if another role has filled it.
 
-use pgrx::PgSqlErrorCode as Code;
 use pgrx::pg_sys::{self, Oid};
 
 use super::{NOBODY, Trust, owners};
-use crate::pg::error::Report;
 use crate::pg::function::Function;
 use crate::pg::{compat, permissions};
 
@@ -23,9 +21,10 @@ pub(super) fn require_safe(function: Function, role: Oid) {
         !may_act && Trust::of(owner) == Trust::Restricted
     };
     if owners::in_schema(schema).into_iter().any(is_other) {
-        Report::new(
-            Code::ERRCODE_INSUFFICIENT_PRIVILEGE,
-            format!("cannot call function {} as another role", function.label()),
+        report!(
+            ERRCODE_INSUFFICIENT_PRIVILEGE,
+            "cannot call function {} as another role",
+            function.label()
         )
         .detail("The session has temporary objects, which could stand in for those that the function uses.")
         .hint("Use a new session, or run DISCARD TEMP first.")

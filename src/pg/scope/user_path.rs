@@ -20,11 +20,9 @@ use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
-use pgrx::PgSqlErrorCode;
 use pgrx::pg_sys::{self, Oid};
 
 use self::omission::Omission;
-use crate::pg::error::Report;
 use crate::pg::function::Function;
 use crate::pg::search_path::{self, Path};
 use crate::pg::server::SettingsLevel;
@@ -168,9 +166,10 @@ fn require_safe_schemas() {
                     .flatten()
                     .for_each(|(_, path)| path.generation = u64::MAX)
             });
-            Report::new(
-                PgSqlErrorCode::ERRCODE_T_R_SERIALIZATION_FAILURE,
-                format!("could not search schema {} due to concurrent DDL", schema.quoted),
+            report!(
+                ERRCODE_T_R_SERIALIZATION_FAILURE,
+                "could not search schema {} due to concurrent DDL",
+                schema.quoted
             )
             .detail("A less privileged role has created an object there that could stand in for another.")
             .hint("Drop that object, or revoke CREATE on the schema.")
@@ -258,14 +257,11 @@ fn schemas_of(user: Oid) -> Vec<Schema> {
 fn examine(user: Oid, schemas: Vec<Oid>) -> Vec<Schema> {
     let arguments = [user.into(), schemas.into()];
     look_up(|| {
-        spi::read(include_str!("user_path/schemas.sql"), &arguments, |row| {
-            Ok(Schema {
-                oid: row.get(1)?,
-                quoted: row.get(2)?,
-                is_open: row.get(3)?,
-                is_safe: row.get(4)?,
-            })
-        })
+        spi::read(
+            include_str!("user_path/schemas.sql"),
+            &arguments,
+            columns!(Schema: oid, quoted, is_open, is_safe),
+        )
     })
 }
 
@@ -274,6 +270,6 @@ fn look_up<T>(query: impl FnOnce() -> Result<Vec<T>, spi::Error>) -> Vec<T> {
     as_extension_owner(|| rows = query());
     rows.unwrap_or_else(|error| {
         let message = format!("could not determine search_path: {error}");
-        Report::new(PgSqlErrorCode::ERRCODE_INTERNAL_ERROR, message).raise()
+        report!(ERRCODE_INTERNAL_ERROR, message).raise()
     })
 }

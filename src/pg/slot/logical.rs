@@ -9,7 +9,7 @@ use std::ffi::{CStr, CString};
 pub(crate) use pg_ha_failover::slots::LogicalSlot;
 use pg_ha_failover::slots::{SlotPosition, precedes};
 use pg_ha_model::Lsn;
-use pgrx::{PgSqlErrorCode, pg_sys};
+use pgrx::pg_sys;
 
 use crate::pg::compat::{self, slot};
 use crate::pg::error::{Report, SqlResult};
@@ -119,10 +119,7 @@ impl Drop for DatabaseLock {
 }
 
 fn database_in_drop() -> Report {
-    Report::new(
-        PgSqlErrorCode::ERRCODE_OBJECT_IN_USE,
-        "its database is being dropped",
-    )
+    report!(ERRCODE_OBJECT_IN_USE, "its database is being dropped")
 }
 
 /// Creates the copy of a slot. `complete` is called once it retains the files of `pg_logical`, and must ensure that they

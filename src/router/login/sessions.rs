@@ -50,16 +50,11 @@ pub(crate) fn run(began_before: i64) {
 }
 
 fn end_rejected(began_before: i64) -> SqlResult<usize> {
-    let mut sessions = spi::read(SESSIONS, &[began_before.into()], |row| {
-        Ok(Session {
-            pid: row.get(1)?,
-            address: row.get(2)?,
-            role: row.get(3)?,
-            database: row.get(4)?,
-            has_tls: row.get(5)?,
-            has_certificate: row.get(6)?,
-        })
-    })?;
+    let mut sessions = spi::read(
+        SESSIONS,
+        &[began_before.into()],
+        columns!(Session: pid, address, role, database, has_tls, has_certificate),
+    )?;
     sessions.retain(is_rejected);
     for session in &sessions {
         let sql = "SELECT pg_catalog.pg_terminate_backend($1)";

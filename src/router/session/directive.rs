@@ -12,14 +12,12 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 use pg_ha_router_api::directive::{CARRIER, Directive, TEXT_BETWEEN, TEXT_WITHIN};
-use pgrx::pg_sys::errcodes::PgSqlErrorCode;
 use pgrx::{pg_guard, pg_sys};
 
 use super::{
     LISTENS, LOGIN, OWN_LOGIN, POSITION, SETTINGS, channels, client_statement, login, note, outcome,
     second_attempt, sequences, settings, shared_listener, statements,
 };
-use crate::pg::error::Report;
 use crate::pg::{self, compat, server};
 
 /// How long a standby waits for a client's own writes, before the read goes to the primary.
@@ -63,7 +61,7 @@ pub(super) fn before_parse_ends() {
 }
 
 fn refuse(message: &str) -> ! {
-    Report::new(PgSqlErrorCode::ERRCODE_PROTOCOL_VIOLATION, message).raise()
+    report!(ERRCODE_PROTOCOL_VIOLATION, message).raise()
 }
 
 /// Runs the directive in the statement that the server has just prepared.
@@ -174,9 +172,9 @@ fn await_within(position: u64) {
         pgrx::check_for_interrupts();
     };
     if !wait_for_replay(position, AWAIT_WITHIN_LIMIT, check_interrupts) {
-        Report::new(
-            PgSqlErrorCode::ERRCODE_T_R_SERIALIZATION_FAILURE,
-            "canceling statement because the standby has not replayed the role's last commit",
+        report!(
+            ERRCODE_T_R_SERIALIZATION_FAILURE,
+            "canceling statement because the standby has not replayed the role's last commit"
         )
         .detail("An open transaction cannot move to another server.")
         .hint("Retry the transaction, or turn \"ha.router_read_your_writes\" off.")

@@ -13,7 +13,6 @@ use pgrx::pg_sys::errcodes::PgSqlErrorCode;
 use pgrx::{pg_guard, pg_sys};
 
 use crate::pg::compat::planner::{self, PlannerCall, PlannerHook};
-use crate::pg::error::Report;
 use crate::pg::utility;
 
 /// The errors with which a standby itself refuses a statement.
@@ -71,9 +70,9 @@ impl PlannerHook for ReadGuard {
 
 fn refuse() -> ! {
     HAS_REFUSED.store(true, Relaxed);
-    Report::new(
-        PgSqlErrorCode::ERRCODE_READ_ONLY_SQL_TRANSACTION,
-        "statement must run on the primary",
+    report!(
+        ERRCODE_READ_ONLY_SQL_TRANSACTION,
+        "statement must run on the primary"
     )
     .raise()
 }

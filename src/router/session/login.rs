@@ -3,11 +3,9 @@
 
 use pg_ha_router_api::directive;
 use pg_ha_router_api::standalone::LoginFacts;
-use pgrx::pg_sys::errcodes::PgSqlErrorCode;
 use pgrx::pg_sys::{self, Oid};
 
 use crate::pg::access_changes::DB_ROLE_SETTING;
-use crate::pg::error::Report;
 use crate::pg::{compat, encoding, systable};
 
 const DB_ROLE_SETTING_INDEX: Oid = Oid::from_u32(2965);
@@ -87,12 +85,10 @@ pub(super) unsafe fn check_connect() {
     unsafe {
         if !compat::session::may_connect(pg_sys::GetAuthenticatedUserId(), pg_sys::MyDatabaseId) {
             let name = std::ffi::CStr::from_ptr(pg_sys::get_database_name(pg_sys::MyDatabaseId));
-            Report::new(
-                PgSqlErrorCode::ERRCODE_INSUFFICIENT_PRIVILEGE,
-                format!(
-                    "permission denied for database \"{}\"",
-                    encoding::decode(name.to_bytes())
-                ),
+            report!(
+                ERRCODE_INSUFFICIENT_PRIVILEGE,
+                "permission denied for database \"{}\"",
+                encoding::decode(name.to_bytes())
             )
             .detail("User does not have CONNECT privilege.")
             .raise();

@@ -5,11 +5,9 @@
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU8};
 
-use pgrx::pg_sys::errcodes::PgSqlErrorCode;
 use pgrx::{pg_guard, pg_sys};
 
 use super::tags::is_unlogged;
-use crate::pg::error::Report;
 use crate::pg::utility::members;
 
 /// The ReadyForQuery messages up to the end of the second attempt; 0 if there is none.
@@ -59,9 +57,9 @@ pub(super) unsafe extern "C-unwind" fn check_plan(plan: &pg_sys::PlannedStmt) {
 }
 
 pub(crate) fn fail() -> ! {
-    Report::new(
-        PgSqlErrorCode::ERRCODE_T_R_SERIALIZATION_FAILURE,
-        "transaction was rolled back because its server was lost",
+    report!(
+        ERRCODE_T_R_SERIALIZATION_FAILURE,
+        "transaction was rolled back because its server was lost"
     )
     .detail("It uses an unlogged table, which is empty after a failover.")
     .hint("Fill that table again if it is needed, and retry the transaction.")

@@ -9,12 +9,10 @@ use std::ffi::{CStr, c_int};
 
 use pg_ha_router_api::sequences::{DISCARDED, LAST_USED, SequenceValues};
 use pgrx::pg_guard;
-use pgrx::pg_sys::errcodes::PgSqlErrorCode;
 use pgrx::pg_sys::{self, Datum, FunctionCallInfo, NodeTag, Oid};
 use rustc_hash::{FxBuildHasher, FxHashMap};
 
 use crate::pg::builtin::{self, Function, original, pass_on};
-use crate::pg::error::Report;
 use crate::pg::process_cell::ProcessRefCell;
 use crate::pg::utility::{self, members};
 use crate::pg::{encoding, subxact};
@@ -200,9 +198,9 @@ fn name(sequence: Oid) -> String {
 }
 
 fn raise_undefined(subject: &str) -> ! {
-    Report::new(
-        PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-        format!("{subject} is not yet defined in this session"),
+    report!(
+        ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+        "{subject} is not yet defined in this session"
     )
     .raise()
 }
@@ -230,7 +228,7 @@ extern "C-unwind" fn own_lastval(value: &mut Option<i64>) {
     let last = last.filter(|last| exists(*last));
     if let Some(last) = last.filter(|last| !may_read(*last)) {
         let message = format!("permission denied for sequence {}", name(last));
-        Report::new(PgSqlErrorCode::ERRCODE_INSUFFICIENT_PRIVILEGE, message).raise();
+        report!(ERRCODE_INSUFFICIENT_PRIVILEGE, message).raise();
     }
     *value = last.and_then(|last| STATE.with_borrow(|state| state.get(last.to_u32())));
     if value.is_none() {

@@ -7,11 +7,9 @@ use std::hash::BuildHasher;
 use std::ptr::null;
 
 use pg_ha_router_api::backend::{SessionState, Setting};
-use pgrx::pg_sys::errcodes::PgSqlErrorCode;
 use pgrx::pg_sys::{self, GucContext, GucSource};
 use rustc_hash::FxBuildHasher;
 
-use crate::pg::error::Report;
 use crate::pg::{compat, server};
 
 /// A session with more encoded settings is pinned.
@@ -141,9 +139,9 @@ pub(super) unsafe fn read() -> Settings {
 /// In a transaction.
 pub(super) unsafe fn adopt(state: &str, is_login: bool) {
     let Some(state) = SessionState::decode(state) else {
-        Report::new(
-            PgSqlErrorCode::ERRCODE_PROTOCOL_VIOLATION,
-            "invalid session state from the router",
+        report!(
+            ERRCODE_PROTOCOL_VIOLATION,
+            "invalid session state from the router"
         )
         .raise();
     };
@@ -213,12 +211,10 @@ pub(super) unsafe fn adopt(state: &str, is_login: bool) {
 
 /// Refuses a setting that is fixed for the life of a backend. The server would not take it back for the next client.
 fn refuse_fixed(name: &CStr) -> ! {
-    Report::new(
-        PgSqlErrorCode::ERRCODE_CANT_CHANGE_RUNTIME_PARAM,
-        format!(
-            "parameter \"{}\" cannot be set through the router",
-            name.to_string_lossy()
-        ),
+    report!(
+        ERRCODE_CANT_CHANGE_RUNTIME_PARAM,
+        "parameter \"{}\" cannot be set through the router",
+        name.to_string_lossy()
     )
     .detail("It is fixed when a backend starts, and backends are shared.")
     .hint("Connect to the server's own port.")

@@ -200,9 +200,9 @@ pub(crate) fn call_controller(request: &Request, timeout: Duration) -> SqlResult
     match serde_json::from_slice::<RequestResult>(&response) {
         Ok(Ok(value)) => Ok(value),
         Ok(Err(error)) => Err(report(error)),
-        Err(_) => Err(Report::new(
-            Code::ERRCODE_CANNOT_CONNECT_NOW,
-            "controller was restarted before it responded",
+        Err(_) => Err(report!(
+            ERRCODE_CANNOT_CONNECT_NOW,
+            "controller was restarted before it responded"
         )
         .detail("The request may or may not have been executed.")
         .hint("Check ha.status and try again.")),
@@ -216,11 +216,7 @@ pub(crate) fn members() -> SqlResult<Vec<MemberInfo>> {
 
 /// The error for an answer of an unexpected form.
 pub(crate) fn unreadable(error: serde_json::Error) -> Report {
-    Report::new(
-        Code::ERRCODE_INTERNAL_ERROR,
-        "could not read the controller's answer",
-    )
-    .detail(error.to_string())
+    report!(ERRCODE_INTERNAL_ERROR, "could not read the controller's answer").detail(error.to_string())
 }
 
 fn report(error: RequestError) -> Report {

@@ -1,10 +1,9 @@
 //! `ha.parameter_set` and `ha.parameters`.
 
 use pg_ha_model::parameter::masked;
-use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 
 use crate::group::parameters;
-use crate::pg::error::{Report, SqlResult};
+use crate::pg::error::SqlResult;
 use crate::pg::{parameter, spi};
 
 /// Sets or resets a parameter for the group, if the caller could do so with `ALTER SYSTEM`.
@@ -16,7 +15,7 @@ pub(crate) fn set(name: &str, value: Option<String>) -> SqlResult<()> {
     )?;
     if allowed != Some(true) {
         let message = format!("permission denied to set parameter \"{name}\"");
-        return Err(Report::new(Code::ERRCODE_INSUFFICIENT_PRIVILEGE, message)
+        return Err(report!(ERRCODE_INSUFFICIENT_PRIVILEGE, message)
             .hint("It needs a superuser, or GRANT ALTER SYSTEM ON PARAMETER."));
     }
     parameters::set(name, value.as_deref())

@@ -4,10 +4,9 @@
 use std::time::{Duration, Instant};
 
 use pg_ha_model::group::{RestartPlan, StepState};
-use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 
 use crate::node::entries;
-use crate::pg::error::{Report, SqlResult};
+use crate::pg::error::SqlResult;
 use crate::pg::latch;
 use crate::shmem;
 use crate::shmem::mailbox::request::{self, LOCAL_TIMEOUT, Request, unreadable};
@@ -61,9 +60,9 @@ pub(crate) fn cancel() -> SqlResult<bool> {
             return Ok(true);
         }
     }
-    Err(Report::new(
-        Code::ERRCODE_T_R_SERIALIZATION_FAILURE,
-        "could not cancel the restart due to concurrent changes",
+    Err(report!(
+        ERRCODE_T_R_SERIALIZATION_FAILURE,
+        "could not cancel the restart due to concurrent changes"
     )
     .hint("Try again."))
 }

@@ -7,7 +7,6 @@ use pg_ha_failover::ServerRole;
 use pg_ha_failover::slots::archive::{FileStatus, WalFile};
 use pg_ha_failover::wal_space::{Relief, SlotHold, WalExtent, WalRate};
 use pg_ha_model::{Lsn, text};
-use pgrx::prelude::*;
 
 use super::super::log_throttle::log_once;
 use super::due;
@@ -18,7 +17,6 @@ use crate::group::slot_sync::wal::BRIDGE_SLOT;
 use crate::group::wal_space;
 use crate::node::events::{self, Severity};
 use crate::node::lost_slot;
-use crate::pg::error::Report;
 use crate::pg::slot::holders::{self, Holder};
 use crate::pg::wal::files::{self, archiver};
 use crate::pg::{latch, server, slot, wal};
@@ -182,8 +180,6 @@ impl DiskGuardTask {
             &format!("{message}. {advice}"),
             details,
         );
-        Report::new(PgSqlErrorCode::ERRCODE_DISK_FULL, message)
-            .hint(advice)
-            .warn();
+        report!(ERRCODE_DISK_FULL, message).hint(advice).warn();
     }
 }

@@ -2,11 +2,10 @@
 //! so that its consumer gets an error and cannot take a new slot of that name for the old one.
 
 use pg_ha_failover::slots::protocol::KnownSlot;
-use pgrx::PgSqlErrorCode;
 
 use crate::node::events::{self, Severity};
 use crate::node::lost_slot;
-use crate::pg::error::{Report, SqlResult};
+use crate::pg::error::SqlResult;
 use crate::pg::slot::{self, logical};
 use crate::pg::wal;
 
@@ -40,7 +39,7 @@ fn report(name: &str) {
         &format!("{message}. {advice}"),
         details,
     );
-    Report::new(PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE, message)
+    report!(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE, message)
         .hint(advice)
         .warn();
 }

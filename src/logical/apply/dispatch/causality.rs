@@ -6,12 +6,10 @@
 use std::time::{Duration, Instant};
 
 use pg_ha_model::{NodeId, PgTimestamp};
-use pgrx::PgSqlErrorCode;
 
 use super::{ApplierError, Dispatcher};
 use crate::logical::catalog::worker_config;
 use crate::pg::bgworker;
-use crate::pg::error::Report;
 use crate::shmem::watermarks;
 
 /// After this the transaction is quarantined, so that a group that is down does not stop the streams of the others.
@@ -92,9 +90,9 @@ impl Causality {
     /// The error for a row that is missing while the transaction lacks this.
     pub(super) fn missing_row(&mut self, dependency: Dependency, table: &str) -> ApplierError {
         self.unmet = Some(dependency);
-        let report = Report::new(
-            PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-            format!("row of table \"{table}\" has not arrived yet"),
+        let report = report!(
+            ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+            "row of table \"{table}\" has not arrived yet"
         )
         .detail(format!(
             "The table has no key, and the writer had applied changes of node {} that this node lacks.",

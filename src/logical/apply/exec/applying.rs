@@ -3,12 +3,11 @@
 
 use std::ops::Deref;
 
-use pgrx::{PgSqlErrorCode, pg_sys};
+use pgrx::pg_sys;
 
 use super::table::OpenTable;
 use super::target::Target;
 use crate::logical::conflict::parked_rows::ParkedRow;
-use crate::pg::error::Report;
 use crate::pg::{unguarded, xact};
 
 /// An open table while a change is applied to it. It exists only within [`OpenTable::applying`]: as the table's apply
@@ -111,7 +110,7 @@ impl Applying<'_> {
         // SAFETY: the slot is one of the open table's.
         if u32::from(unsafe { (*slot).tts_flags }) & pg_sys::TTS_FLAG_EMPTY != 0 {
             let message = format!("a change of table \"{}\" has no row to work on", self.target.name);
-            Report::new(PgSqlErrorCode::ERRCODE_INTERNAL_ERROR, message).raise();
+            report!(ERRCODE_INTERNAL_ERROR, message).raise();
         }
         slot
     }

@@ -10,7 +10,6 @@ use super::error_context::{ContextGuard, abbreviate};
 use super::table::per_tuple_context;
 use super::target::{LocalColumn, Target};
 use crate::pg::datum::identifier;
-use crate::pg::error::Report;
 use crate::pg::{stored_value, unguarded, xact};
 
 impl Applying<'_> {
@@ -283,10 +282,7 @@ unsafe fn input(target: &Target, column: &LocalColumn, text: *mut core::ffi::c_c
 /// Rejects a change whose row the provider could not send whole.
 #[cold]
 fn omitted(target: &Target, column: &LocalColumn) -> ! {
-    Report::new(
-        pgrx::PgSqlErrorCode::ERRCODE_PROGRAM_LIMIT_EXCEEDED,
-        format!("provider could not send a row of table {}", target.name),
-    )
+    report!(ERRCODE_PROGRAM_LIMIT_EXCEEDED, "provider could not send a row of table {}", target.name)
     .detail(format!(
         "It omitted the value of column \"{}\", because the row is larger than 1 GB or the type's output function failed. \
          Its server log has the cause.",

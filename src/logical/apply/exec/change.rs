@@ -3,7 +3,6 @@
 
 use pg_ha_replication::conflict::{ChangeKind, Outcome, Plan, RowVersion, Side, Tombstone, WriteAction};
 use pg_ha_replication::protocol::codec::{OldKind, Tuple};
-use pgrx::PgSqlErrorCode;
 
 use super::applying::Applying;
 use super::partition::tuple_map::RoutedRow;
@@ -14,7 +13,6 @@ use super::target::LookupKey;
 use super::{ApplyError, ConflictResolver, LookupResult};
 use crate::logical::conflict::parked_rows::{self, RowIdentity};
 use crate::logical::conflict::{delete_buffer, row_versions, sync_versions, tombstones};
-use crate::pg::error::Report;
 use crate::pg::run_as::Operation;
 use crate::shmem::tombstone_hints;
 
@@ -213,12 +211,10 @@ impl Applying<'_> {
     /// Raises a serialization failure if a row exists.
     fn check_concurrent_insert(&mut self, search: (OldKind, &Tuple<'_>)) -> Result<(), ApplyError> {
         if self.find(search.0, search.1, true)?.exists() {
-            Report::new(
-                PgSqlErrorCode::ERRCODE_T_R_SERIALIZATION_FAILURE,
-                format!(
-                    "could not apply DELETE on table \"{}\" due to concurrent insert",
-                    self.target.name
-                ),
+            report!(
+                ERRCODE_T_R_SERIALIZATION_FAILURE,
+                "could not apply DELETE on table \"{}\" due to concurrent insert",
+                self.target.name
             )
             .detail("A change from another node inserted the row. The transaction will be retried.")
             .raise();
@@ -353,12 +349,10 @@ impl Applying<'_> {
         let found = self.missing(change.search, resolver)?;
         match resolver.resolve(change.kind, found, false) {
             Outcome::Execute(plan) if plan.write == WriteAction::Insert => Ok(()),
-            _ => Report::new(
-                PgSqlErrorCode::ERRCODE_T_R_SERIALIZATION_FAILURE,
-                format!(
-                    "could not apply INSERT on table \"{}\" due to concurrent delete",
-                    self.target.name
-                ),
+            _ => report!(
+                ERRCODE_T_R_SERIALIZATION_FAILURE,
+                "could not apply INSERT on table \"{}\" due to concurrent delete",
+                self.target.name
             )
             .detail("The delete is the newer change. The transaction will be retried.")
             .raise(),

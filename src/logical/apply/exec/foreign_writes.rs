@@ -4,10 +4,9 @@
 //! anyway, but must not get past another role's, which may be there to refuse just that write.
 #![allow(unsafe_code)]
 
-use pgrx::{PgRelation, PgSqlErrorCode, pg_sys};
+use pgrx::{PgRelation, pg_sys};
 
 use crate::pg::compat::executor::has_targets;
-use crate::pg::error::Report;
 use crate::pg::relation::inheritors;
 use crate::pg::utility::members;
 use crate::pg::{relation, scope, server, spi};
@@ -55,10 +54,7 @@ fn check(table: pg_sys::Oid) {
         found
     };
     if is_bypassed {
-        Report::new(
-            PgSqlErrorCode::ERRCODE_INSUFFICIENT_PRIVILEGE,
-            format!("cannot change table \"{}\" while applying a replicated change", relation::label(table)),
-        )
+        report!(ERRCODE_INSUFFICIENT_PRIVILEGE, "cannot change table \"{}\" while applying a replicated change", relation::label(table))
         .detail("The table belongs to another role, and has triggers, foreign keys or rules that would not fire.")
         .hint("Give both tables the same owner, or enable the other table's triggers and rules with ENABLE ALWAYS.")
         .raise();

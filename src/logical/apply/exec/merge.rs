@@ -6,7 +6,7 @@
 
 use pg_ha_replication::conflict::{ColumnAction, MergeRule, Plan, Side, WriteAction, nullable_sum};
 use pg_ha_replication::protocol::codec::{Column as Value, Prior, Tuple};
-use pgrx::{FromDatum, PgRelation, PgSqlErrorCode, pg_sys};
+use pgrx::{FromDatum, PgRelation, pg_sys};
 
 use super::applying::Applying;
 use super::build_tuple::datum_of;
@@ -15,7 +15,6 @@ use super::target::Target;
 use super::{ApplyError, ConflictResolver};
 use crate::logical::catalog::merge_columns::{self, MergeColumn};
 use crate::logical::conflict::row_versions;
-use crate::pg::error::Report;
 use crate::pg::stored_row::StoredRow;
 
 /// A merge column that the provider sends.
@@ -224,13 +223,10 @@ impl Applying<'_> {
                     let shown = *(*self.built_row()).tts_values.add(merged.index);
                     let Some((difference, _)) = sum(merged, old, None, Some(shown)) else {
                         let error = merged.out_of_range(target);
-                        Report::new(
-                            PgSqlErrorCode::ERRCODE_NUMERIC_VALUE_OUT_OF_RANGE,
-                            error.to_string(),
-                        )
-                        .detail(error.detail().unwrap_or_default())
-                        .hint(error.hint().unwrap_or_default())
-                        .raise()
+                        report!(ERRCODE_NUMERIC_VALUE_OUT_OF_RANGE, error.to_string())
+                            .detail(error.detail().unwrap_or_default())
+                            .hint(error.hint().unwrap_or_default())
+                            .raise()
                     };
                     old = Some(difference);
                 }

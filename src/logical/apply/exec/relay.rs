@@ -10,14 +10,13 @@
 
 use pg_ha_replication::conflict::types::Operation;
 use pg_ha_replication::protocol::codec::{OldKind, PreImageKind, PreImageMessage, Relay, Tuple};
-use pgrx::{PgSqlErrorCode, pg_sys};
+use pgrx::pg_sys;
 
 use super::applying::Applying;
 use super::target::{LookupKey, Target};
 use super::{ApplyError, ConflictResolver, truncate};
 use crate::logical::catalog::messages::{MAX_RELAYED_BYTES, RELAY_MESSAGE};
 use crate::logical::conflict::row_versions;
-use crate::pg::error::Report;
 use crate::pg::relation::label;
 use crate::pg::{compat, datum, memory, origin};
 
@@ -36,9 +35,9 @@ fn log(relay: &Relay<'_>) {
 fn log_as(origin: u16, relay: &Relay<'_>) {
     let mut content = Vec::with_capacity(64);
     if let Err(error) = relay.write(origin, &mut content) {
-        Report::new(
-            PgSqlErrorCode::ERRCODE_PROGRAM_LIMIT_EXCEEDED,
-            format!("could not encode change for forwarding: {error}"),
+        report!(
+            ERRCODE_PROGRAM_LIMIT_EXCEEDED,
+            "could not encode change for forwarding: {error}"
         )
         .raise();
     }
@@ -68,10 +67,7 @@ pub(crate) unsafe fn log_row(
                 (Operation::Update, inlined(new, old))
             };
             if before.len() + after.len() > MAX_RELAYED_BYTES {
-                Report::new(
-                    PgSqlErrorCode::ERRCODE_PROGRAM_LIMIT_EXCEEDED,
-                    format!("row of table \"{}\" is too large to replicate", label((*relation).rd_id)),
-                )
+                report!(ERRCODE_PROGRAM_LIMIT_EXCEEDED, "row of table \"{}\" is too large to replicate", label((*relation).rd_id))
                 .detail("The table has no primary key, so the old and the new row are logged. They exceed 1000 MB.")
                 .hint("Add a primary key.")
                 .raise();

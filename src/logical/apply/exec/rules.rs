@@ -10,12 +10,11 @@ use std::rc::Rc;
 
 use pg_ha_replication::conflict::types::Operation;
 use pgrx::spi::quote_identifier;
-use pgrx::{PgRelation, PgSqlErrorCode, pg_sys};
+use pgrx::{PgRelation, pg_sys};
 
 use super::applying::Applying;
 use super::lookup;
 use super::target::Target;
-use crate::pg::error::Report;
 use crate::pg::run_as::ApplyUser;
 use crate::pg::{compat, datum, unguarded};
 
@@ -114,9 +113,9 @@ impl Applying<'_> {
                 rewritten.run(*action);
                 self.follow_row(operation);
                 if rewritten.own.is_some() && self.has_left_partition() {
-                    Report::new(
-                        PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
-                        format!("a rule on table {table} moved the row to another partition"),
+                    report!(
+                        ERRCODE_FEATURE_NOT_SUPPORTED,
+                        "a rule on table {table} moved the row to another partition"
                     )
                     .detail("The replicated change of that row cannot be applied after the rule's action.")
                     .hint("Change the rule so that it leaves the partition key alone, or use a trigger.")

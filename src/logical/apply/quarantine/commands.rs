@@ -3,7 +3,6 @@
 use std::sync::atomic::Ordering::AcqRel;
 use std::time::Duration;
 
-use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 use serde_json::json;
 
 use super::file as files;
@@ -11,7 +10,7 @@ use crate::logical::apply::exec;
 use crate::logical::catalog::exceptions as catalog;
 use crate::node::events::{self, Severity};
 use crate::node::local::{reject_in_recovery, require_local_node};
-use crate::pg::error::{Report, SqlResult};
+use crate::pg::error::SqlResult;
 use crate::pg::{bgworker, latch, xact};
 use crate::shmem::subscription;
 
@@ -44,9 +43,9 @@ pub(crate) fn exception_retry(exception_id: Option<i64>) -> SqlResult<Vec<RetryR
     let waits = one.is_none() || !catalog::pending(one)?.is_empty();
     if waits && !wanted.is_empty() {
         let running = bgworker::start_retry_worker(one.unwrap_or(0)).ok_or_else(|| {
-            Report::new(
-                Code::ERRCODE_INSUFFICIENT_RESOURCES,
-                "could not start the quarantine retry worker",
+            report!(
+                ERRCODE_INSUFFICIENT_RESOURCES,
+                "could not start the quarantine retry worker"
             )
             .detail("All background worker slots are in use.")
             .hint("Raise max_worker_processes, or try again when a worker has exited.")
@@ -109,9 +108,9 @@ pub(crate) fn exception_discard(exception_id: i64) -> SqlResult<bool> {
 
 fn transaction_of(exception_id: i64) -> SqlResult<i64> {
     catalog::transaction_of(exception_id)?.ok_or_else(|| {
-        Report::new(
-            Code::ERRCODE_UNDEFINED_OBJECT,
-            format!("exception {exception_id} does not exist"),
+        report!(
+            ERRCODE_UNDEFINED_OBJECT,
+            "exception {exception_id} does not exist"
         )
         .detail("There is no such row in ha.exceptions.")
         .hint("See ha.exceptions. Finished exceptions are removed after ha.exception_retention.")

@@ -15,7 +15,6 @@ use pg_ha_replication::apply::quarantine::{ErrorClass, QuarantineIndex};
 use pg_ha_replication::conflict::types::VersionVector;
 use pg_ha_replication::protocol::codec::{Begin, Decoder, Message};
 use pg_ha_replication::subscription_options::RunAs;
-use pgrx::prelude::*;
 
 use super::{file as files, is_change};
 use crate::logical::apply::dispatch::{Dispatcher, Progress};
@@ -275,9 +274,9 @@ impl SubscriptionState {
     ) -> Result<bool, ApplierError> {
         let mut head = Decoder::new(&pending.head);
         let Some(Message::Begin(begin)) = head.next()? else {
-            return Err(ApplierError::Bookkeeping(Report::new(
-                PgSqlErrorCode::ERRCODE_INTERNAL_ERROR,
-                "quarantined transaction has no BEGIN message",
+            return Err(ApplierError::Bookkeeping(report!(
+                ERRCODE_INTERNAL_ERROR,
+                "quarantined transaction has no BEGIN message"
             )));
         };
         let watermark = match head.next()? {

@@ -3,12 +3,9 @@
 //! It gives every row a new `xmin` while others change the table, so the versions of the old rows cannot be read first.
 //! It is also not MVCC-safe: an initial copy with an earlier snapshot would find the table empty.
 
-use pgrx::PgSqlErrorCode;
-
 use super::has_subscriptions;
 use crate::logical::catalog::membership;
 use crate::pg::compat::repack::Repack;
-use crate::pg::error::Report;
 use crate::pg::utility::{AfterStep, Statement};
 use crate::pg::{relation, server};
 
@@ -27,9 +24,10 @@ pub(crate) fn before_utility(statement: &mut Statement) -> Option<AfterStep> {
     } else {
         return None;
     };
-    Report::new(
-        PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
-        format!("cannot repack table \"{}\" concurrently", relation::label(table)),
+    report!(
+        ERRCODE_FEATURE_NOT_SUPPORTED,
+        "cannot repack table \"{}\" concurrently",
+        relation::label(table)
     )
     .detail(detail)
     .hint("Use REPACK without CONCURRENTLY.")

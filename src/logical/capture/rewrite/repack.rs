@@ -9,10 +9,9 @@ use std::ffi::{CStr, CString};
 use std::sync::atomic::AtomicU32;
 use std::sync::atomic::Ordering::Relaxed;
 
-use pgrx::{PgSqlErrorCode, pg_sys};
+use pgrx::pg_sys;
 
 use super::{Layout, each_row, has_subscriptions};
-use crate::pg::error::Report;
 use crate::pg::stored_row::StoredRow;
 use crate::pg::utility::{AfterStep, Statement, find_table, members};
 use crate::pg::{relation, server};
@@ -46,9 +45,10 @@ pub(crate) fn before_utility(statement: &mut Statement) -> Option<AfterStep> {
 /// of pg_ha keep a version in each row's `xmin`.
 fn reject_own_table(table: pg_sys::Oid) {
     if server::relation_name(table).is_some_and(|(schema, _)| schema == "ha") {
-        Report::new(
-            PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED,
-            format!("cannot repack table \"{}\"", relation::label(table)),
+        report!(
+            ERRCODE_FEATURE_NOT_SUPPORTED,
+            "cannot repack table \"{}\"",
+            relation::label(table)
         )
         .detail("It belongs to pg_ha, which depends on the transaction IDs of its rows.")
         .hint("Run pg_repack with --exclude-extension=pg_ha. VACUUM FULL is safe for this table.")

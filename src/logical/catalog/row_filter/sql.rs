@@ -7,12 +7,12 @@
 use std::ffi::c_void;
 
 use pg_ha_model::sql::{quote_identifier, quote_literal};
+use pgrx::pg_guard;
 use pgrx::pg_sys::{self, NodeTag, Oid};
-use pgrx::{PgSqlErrorCode as Code, pg_guard};
 
 use super::{Evaluator, examine, parse, with_canonical_settings};
 use crate::pg::bgworker::Caught;
-use crate::pg::error::{Report, SqlResult};
+use crate::pg::error::SqlResult;
 use crate::pg::{compat, datum, subxact};
 
 /// The OID of `ha.filter_accepts()`, if the database has it. In a transaction.
@@ -138,10 +138,7 @@ impl Call {
             let desc = pg_sys::lookup_rowtype_tupdesc_copy(kind.datum_typeid, kind.datum_typmod);
             let types = (0..(*desc).natts as usize).map(|index| compat::attribute(desc, index).atttypid);
             if !types.eq(self.columns.iter().map(|column| column.1)) {
-                return Err(Report::new(
-                    Code::ERRCODE_DATATYPE_MISMATCH,
-                    "record does not match the row filter",
-                )
+                return Err(report!(ERRCODE_DATATYPE_MISMATCH, "record does not match the row filter")
                 .detail("It must have the columns that the filter reads, in the order of their first use.")
                 .hint("Use the call that ha.filter_condition() returns."));
             }

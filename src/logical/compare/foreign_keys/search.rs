@@ -6,10 +6,9 @@
 use std::collections::HashSet;
 
 use pg_ha_model::sql::{quote_identifier, quote_literal};
-use pgrx::PgSqlErrorCode as Code;
 use pgrx::pg_sys::Oid;
 
-use crate::pg::error::{Report, SqlResult};
+use crate::pg::error::SqlResult;
 use crate::pg::run_as::{self, Operation};
 use crate::pg::{relation, server, spi};
 
@@ -81,18 +80,11 @@ impl Search {
                 referenced: row.get(6)?,
             })
         })?;
-        let columns = spi::look_up(include_str!("columns.sql"), &[constraint.into()], |row| {
-            Ok(Column {
-                child: row.get(1)?,
-                parent: row.get(2)?,
-                child_cast: row.get(3)?,
-                parent_cast: row.get(4)?,
-                operator: row.get(5)?,
-                collation: row.get(6)?,
-                passed: row.get(7)?,
-                is_container: row.get(8)?,
-            })
-        })?;
+        let columns = spi::look_up(
+            include_str!("columns.sql"),
+            &[constraint.into()],
+            columns!(Column: child, parent, child_cast, parent_cast, operator, collation, passed, is_container),
+        )?;
         Ok(found
             .into_iter()
             .next()
@@ -205,7 +197,7 @@ impl Search {
         let read = || spi::read(&query, &arguments, |row| row.get(1));
         Ok(if self.columns.iter().any(|column| column.is_container) {
             run_as::as_owner_of(self.parent, &relation::label(self.parent), Operation::Read, read)
-                .map_err(|error| Report::new(Code::ERRCODE_INSUFFICIENT_PRIVILEGE, error.to_string()))??
+                .map_err(|error| report!(ERRCODE_INSUFFICIENT_PRIVILEGE, error.to_string()))??
         } else {
             run_as::reading_all_rows(self.parent, read)?
         })

@@ -3,7 +3,6 @@
 use std::cell::Cell;
 use std::time::{Duration, Instant};
 
-use pgrx::PgSqlErrorCode as Code;
 use serde::{Deserialize, Serialize};
 
 use super::queue;
@@ -42,7 +41,7 @@ impl Call for Request {
     const FUNCTION: &str = "lock_request";
 
     fn invalid(error: serde_json::Error) -> Report {
-        Report::new(Code::ERRCODE_PROTOCOL_VIOLATION, "invalid lock request or answer")
+        report!(ERRCODE_PROTOCOL_VIOLATION, "invalid lock request or answer")
             .detail(format!("It could not be parsed: {error}."))
             .hint("Install the same version of pg_ha on all nodes.")
     }

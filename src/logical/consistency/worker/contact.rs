@@ -69,7 +69,7 @@ fn record() -> SqlResult<()> {
 /// Whether this server, or another member, was started before the recorded contact.
 fn has_kept_running(asks_others: bool) -> SqlResult<bool> {
     let sql = "SELECT pg_postmaster_start_time() < at, extract(epoch FROM at)::text FROM ha.token_contact";
-    let recorded: Option<(bool, String)> = spi::read_one(sql, &[], |row| Ok((row.get(1)?, row.get(2)?)))?;
+    let recorded: Option<(bool, String)> = spi::read_one(sql, &[], columns!(_, _))?;
     let (Some((is_older, at)), Some(local)) = (recorded, shmem::local_node()) else {
         return Ok(false);
     };

@@ -121,13 +121,7 @@ impl Catalog {
                FROM ha.node_catalog LEFT JOIN ha.subscription_catalog ON provider_node_id = node_id \
               WHERE kind IN ('data', 'former')",
             &[],
-            |row| {
-                Ok(Group {
-                    id: row.get(1)?,
-                    name: row.get(2)?,
-                    subscription_id: row.maybe(3)?,
-                })
-            },
+            columns!(Group: id, name, subscription_id),
         )?;
         let own = others.extract_if(.., |group| group.id == here).last();
         let rows = spi::read(include_str!("write_sets.sql"), &[], |row| {

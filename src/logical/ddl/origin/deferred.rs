@@ -229,7 +229,7 @@ impl Deferred {
             privileged(|| {
                 if is_being_dropped(index)? {
                     let message = "another group has taken the name of the index";
-                    return Err(Report::new(Code::ERRCODE_DUPLICATE_TABLE, message)
+                    return Err(report!(ERRCODE_DUPLICATE_TABLE, message)
                         .detail(
                             "It has created or dropped a relation of that name while the index was built.",
                         )
@@ -364,30 +364,25 @@ fn still_there(index: Oid) -> SqlResult<Option<relation::Relation>> {
 }
 
 fn concurrent_ddl(detail: String) -> Report {
-    Report::new(
-        Code::ERRCODE_T_R_SERIALIZATION_FAILURE,
-        "could not replicate the statement due to concurrent DDL",
+    report!(
+        ERRCODE_T_R_SERIALIZATION_FAILURE,
+        "could not replicate the statement due to concurrent DDL"
     )
     .detail(detail)
     .hint("Retry the statement.")
 }
 
 fn name_is_taken(name: &str) -> Report {
-    Report::new(
-        Code::ERRCODE_DUPLICATE_TABLE,
-        format!("relation \"{name}\" already exists"),
-    )
-    .detail("Another group has created it while the statement ran.")
-    .hint("See ha.ddl_history.")
+    report!(ERRCODE_DUPLICATE_TABLE, "relation \"{name}\" already exists")
+        .detail("Another group has created it while the statement ran.")
+        .hint("See ha.ddl_history.")
 }
 
 /// The CREATE INDEX for an index. It names no tablespace, so that becomes a setting of `run`.
 fn definition(index: Oid, run: &mut Run) -> SqlResult<String> {
     let sql = "SELECT pg_get_indexdef(c.oid), spcname::text FROM pg_class c \
                  LEFT JOIN pg_tablespace t ON t.oid = reltablespace WHERE c.oid = $1";
-    let found = spi::read_one(sql, &[index.into()], |row| {
-        Ok((row.get(1)?, row.maybe::<String>(2)?))
-    })?;
+    let found = spi::read_one(sql, &[index.into()], columns!(_, Option<String>))?;
     let (definition, tablespace) = found.unwrap_or_default();
     run.settings
         .extend(tablespace.map(|name| (DEFAULT_TABLESPACE.to_owned(), name)));
@@ -443,9 +438,9 @@ fn await_jobs(id: i64, required: bool) -> SqlResult<Option<Report>> {
         };
         match outcome {
             Err(error) if required || error.code() == Code::ERRCODE_QUERY_CANCELED => return Err(error),
-            Err(error) => Report::new(
-                Code::ERRCODE_SUCCESSFUL_COMPLETION,
-                format!("group \"{group}\" will apply the statement later"),
+            Err(error) => report!(
+                ERRCODE_SUCCESSFUL_COMPLETION,
+                "group \"{group}\" will apply the statement later"
             )
             .detail(error.detail_text().unwrap_or(error.message()))
             .notice(),
@@ -489,9 +484,9 @@ fn validate(index: Oid, id: i64, first: &Entry, turn_timeout: &mut TurnTimeout) 
     };
     freeze::freeze(&scope.targets(statement::is_new)?, true, turn_timeout)?;
     let Some(found) = still_there(index)? else {
-        return Err(Report::new(
-            Code::ERRCODE_UNDEFINED_OBJECT,
-            "the index was dropped while other groups built it",
+        return Err(report!(
+            ERRCODE_UNDEFINED_OBJECT,
+            "the index was dropped while other groups built it"
         )
         .detail("Another statement has dropped or rebuilt it, or changed the type of its column.")
         .hint("See ha.ddl_history."));

@@ -457,7 +457,7 @@ fn late_columns(created: &Observed, run: &mut Run) -> SqlResult<()> {
                    FROM pg_attribute JOIN pg_type t ON t.oid = atttypid JOIN pg_class c ON c.oid = attrelid \
                   WHERE attrelid = $1 AND attnum = $2 AND relkind = 'r'",
                 &[(*table).into(), (*number).into()],
-                |row| Ok((row.get(1)?, row.maybe(2)?, row.get(3)?)),
+                columns!(_, Option<_>, _),
             )
         })?;
         match (found, server::relation_name(*table)) {

@@ -10,7 +10,6 @@ use std::time::{Duration, Instant};
 
 use pg_ha_replication::ddl::ballot::{Attempt, Ballot};
 use pg_ha_replication::ddl::give_way::{DeadlockWatch, TurnTimeout, Turns};
-use pgrx::PgSqlErrorCode as Code;
 
 use super::freeze;
 use super::trial;
@@ -174,11 +173,9 @@ fn poll_for_turn() -> SqlResult<()> {
             )?)
         })?;
         if !blocked.is_empty() {
-            return Err(
-                Report::new(Code::ERRCODE_T_R_DEADLOCK_DETECTED, "deadlock detected")
-                    .detail("The holder of the DDL lock waits for this transaction.")
-                    .hint("Retry the transaction."),
-            );
+            return Err(report!(ERRCODE_T_R_DEADLOCK_DETECTED, "deadlock detected")
+                .detail("The holder of the DDL lock waits for this transaction.")
+                .hint("Retry the transaction."));
         }
         deadline.check(Wait::Lock, || "Another session holds the DDL lock.".to_owned())?;
     }
@@ -334,7 +331,7 @@ fn ask_for_votes(
             "could not take the DDL lock because only {} of {groups} groups can be reached",
             groups - failures.len()
         );
-        return Err(Report::new(Code::ERRCODE_LOCK_NOT_AVAILABLE, message)
+        return Err(report!(ERRCODE_LOCK_NOT_AVAILABLE, message)
             .detail(reasons.collect::<Vec<_>>().join(" "))
             .hint("DDL needs a majority of groups. Remove a group that is permanently lost with ha.node_part()."));
     }

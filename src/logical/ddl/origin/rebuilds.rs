@@ -8,7 +8,6 @@ use std::cell::Cell;
 use std::rc::Rc;
 
 use pg_ha_replication::ddl::text;
-use pgrx::PgSqlErrorCode as Code;
 use pgrx::pg_sys::{self, Oid, ReindexObjectType as Kind};
 use pgrx::spi::{quote_literal, quote_qualified_identifier};
 
@@ -215,12 +214,10 @@ fn statements_for(index: Oid) -> SqlResult<(String, Option<String>)> {
 }
 
 fn may_not_create(index: Oid) -> Report {
-    Report::new(
-        Code::ERRCODE_INSUFFICIENT_PRIVILEGE,
-        format!(
-            "permission denied to rebuild invalid index \"{}\"",
-            relation::label(index)
-        ),
+    report!(
+        ERRCODE_INSUFFICIENT_PRIVILEGE,
+        "permission denied to rebuild invalid index \"{}\"",
+        relation::label(index)
     )
     .detail("It must be created in the other groups.")
     .hint("Run the statement as the table's owner, with the privilege CREATE on its schema.")

@@ -4,11 +4,10 @@
 //! would deadlock if it waited for the table. It need not: it changes nothing, on any node.
 #![allow(unsafe_code)]
 
-use pgrx::PgSqlErrorCode as Code;
 use pgrx::pg_sys::{self, Oid};
 
 use crate::logical::ddl::privileged;
-use crate::pg::error::{Report, SqlResult};
+use crate::pg::error::SqlResult;
 use crate::pg::utility::{Statement, members};
 use crate::pg::{datum, server, spi};
 
@@ -27,7 +26,7 @@ pub(super) fn skip(statement: &mut Statement, table: Oid) -> SqlResult<bool> {
     let (_, name) = server::relation_name(table).unwrap_or_default();
     for column in columns {
         let message = format!("column \"{column}\" of relation \"{name}\" already exists, skipping");
-        Report::new(Code::ERRCODE_DUPLICATE_COLUMN, message).notice();
+        report!(ERRCODE_DUPLICATE_COLUMN, message).notice();
     }
     statement.make_writable();
     // SAFETY: our own copy of an ALTER TABLE. Null is the empty list.

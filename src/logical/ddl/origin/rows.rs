@@ -6,7 +6,6 @@
 
 use pg_ha_replication::conflict::types::Operation;
 use pg_ha_replication::protocol::codec::Relay;
-use pgrx::PgSqlErrorCode;
 use pgrx::pg_sys::Oid;
 
 use crate::logical::catalog::ddl_log::ROWS_MESSAGE;
@@ -16,7 +15,7 @@ use crate::logical::ddl::bookkeeping::AUTOMATIC_SETS;
 use crate::logical::ddl::frame::Filled;
 use crate::logical::ddl::observed::{CONSTRAINTS, Observed};
 use crate::logical::ddl::{private, privileged};
-use crate::pg::error::{Report, SqlResult, or_raise};
+use crate::pg::error::{SqlResult, or_raise};
 use crate::pg::{compat, relation, server, session, spi, storage};
 
 /// The size from which a message is written.
@@ -100,12 +99,10 @@ fn send_row(table: Oid, row: &[u8]) -> SqlResult<()> {
     };
     let mut message = Vec::new();
     if row.len() > MAX_RELAYED_BYTES || insert.write(0, &mut message).is_err() {
-        return Err(Report::new(
-            PgSqlErrorCode::ERRCODE_PROGRAM_LIMIT_EXCEEDED,
-            format!(
-                "row of table \"{}\" is too large to replicate",
-                relation::label(table)
-            ),
+        return Err(report!(
+            ERRCODE_PROGRAM_LIMIT_EXCEEDED,
+            "row of table \"{}\" is too large to replicate",
+            relation::label(table)
         )
         .detail("The statement sends all rows of the table, and this one exceeds 1000 MB.")
         .hint("Add the column without a default, and fill it with UPDATE."));

@@ -2,7 +2,6 @@
 
 use pg_ha_model::Release;
 use pg_ha_model::sql::quote_literal;
-use pgrx::PgSqlErrorCode as Code;
 use pgrx::pg_sys::Oid;
 
 use super::{entries, freeze, lock};
@@ -12,7 +11,7 @@ use crate::logical::catalog::membership;
 use crate::logical::catalog::rule_change::{ConflictRule, RuleChange};
 use crate::logical::ddl::protocol::Request;
 use crate::logical::ddl::{context, links, private, privileged, requirements, transaction};
-use crate::pg::error::{Report, SqlResult};
+use crate::pg::error::SqlResult;
 use crate::shmem;
 
 /// Begins a change of a rule. Returns the other groups, under the DDL lock, or None if the change is not logged.
@@ -44,9 +43,10 @@ pub(crate) fn prepare_entry(table: Oid, change: RuleChange) -> SqlResult<Entry> 
     let is_mixed = membership::of(table).is_some() && has_previous_release();
     if is_mixed && matches!(change.rule, ConflictRule::Resolver { .. }) {
         // Its applier would remove the old resolver, and lose the new one.
-        Report::new(
-            Code::ERRCODE_WARNING,
-            format!("groups with pg_ha {} do not get this resolver", Release::PREVIOUS),
+        report!(
+            ERRCODE_WARNING,
+            "groups with pg_ha {} do not get this resolver",
+            Release::PREVIOUS
         )
         .hint("Make the same call in each of them.")
         .warn();

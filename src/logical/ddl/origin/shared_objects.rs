@@ -79,7 +79,7 @@ fn groups_of(database: &Database) -> BTreeSet<String> {
 }
 
 fn refusal(message: String, detail: String, cure: &str) -> Report {
-    Report::new(Code::ERRCODE_FEATURE_NOT_SUPPORTED, message)
+    report!(ERRCODE_FEATURE_NOT_SUPPORTED, message)
         .detail(detail)
         .hint(format!("{cure} {LOCAL_CURE}"))
 }

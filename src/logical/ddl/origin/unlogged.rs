@@ -3,13 +3,12 @@
 #![allow(unsafe_code)]
 
 use pg_ha_replication::ddl::text;
-use pgrx::PgSqlErrorCode as Code;
 use pgrx::pg_sys::{self, AlterTableType, NodeTag, Oid};
 
 use crate::guc;
 use crate::logical::catalog::{choices, membership, residency, schema_mode};
 use crate::logical::ddl::{context, privileged};
-use crate::pg::error::{Report, or_raise};
+use crate::pg::error::or_raise;
 use crate::pg::utility::{AfterStep, Statement, find_table, members};
 use crate::pg::{datum, relation, session, systable};
 
@@ -84,9 +83,9 @@ pub(super) fn make_logged(statement: &mut Statement, command: &mut String) {
             }
             datum::identifier((*name).relname)
         };
-        Report::new(
-            Code::ERRCODE_SUCCESSFUL_COMPLETION,
-            format!("relation \"{name}\" is logged instead of unlogged, so that it is replicated"),
+        report!(
+            ERRCODE_SUCCESSFUL_COMPLETION,
+            "relation \"{name}\" is logged instead of unlogged, so that it is replicated"
         )
         .detail("Each group would have its own contents of an unlogged relation.")
         .hint("To have it in this group alone, create it after SET ha.replicate_ddl = off.")

@@ -132,9 +132,9 @@ fn joins_cluster(entry: &Entry) -> SqlResult<bool> {
 
 fn require_same(id: i64, entry: &Entry) -> SqlResult<()> {
     match ddl_log::by_id(id)? {
-        Some(known) if known.attempt != entry.attempt => Err(Report::new(
-            Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-            "the DDL histories of the nodes have diverged",
+        Some(known) if known.attempt != entry.attempt => Err(report!(
+            ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+            "the DDL histories of the nodes have diverged"
         )
         .detail(format!(
             "Here DDL {id} is {} of node \"{}\".",
@@ -146,9 +146,10 @@ fn require_same(id: i64, entry: &Entry) -> SqlResult<()> {
 }
 
 fn gap(position: i64, id: i64) -> Report {
-    Report::new(
-        Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-        format!("DDL {} has not arrived", position + 1),
+    report!(
+        ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+        "DDL {} has not arrived",
+        position + 1
     )
     .detail(format!("DDL {id} depends on it."))
     .hint("Check the other subscriptions. If its origin is lost, fetch it with ha.ddl_catch_up().")

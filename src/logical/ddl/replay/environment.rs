@@ -1,11 +1,10 @@
 //! The role, the session user, the settings and the time of another node's statement.
 
-use pgrx::PgSqlErrorCode as Code;
 use pgrx::pg_sys::Oid;
 
 use crate::logical::catalog::ddl_log::{Entry, Run};
 use crate::logical::ddl::settings;
-use crate::pg::error::{Report, SqlResult};
+use crate::pg::error::SqlResult;
 use crate::pg::scope::Scope;
 use crate::pg::search_path::Path;
 use crate::pg::session;
@@ -16,16 +15,15 @@ pub(super) fn require_role(entry: &Entry) -> SqlResult<Oid> {
     let hint = "Give the role the same attributes on all nodes, after SET ha.replicate_ddl = off.";
     match session::find_role(name) {
         Some((role, superuser)) if entry.superuser || !superuser => Ok(role),
-        Some(_) => Err(Report::new(
-            Code::ERRCODE_INSUFFICIENT_PRIVILEGE,
-            format!("role \"{name}\" is a superuser here, but not on the origin"),
+        Some(_) => Err(report!(
+            ERRCODE_INSUFFICIENT_PRIVILEGE,
+            "role \"{name}\" is a superuser here, but not on the origin"
         )
         .hint(hint)),
-        None => Err(Report::new(
-            Code::ERRCODE_UNDEFINED_OBJECT,
-            format!("role \"{name}\" does not exist"),
-        )
-        .hint("Create the role on this node, after SET ha.replicate_ddl = off.")),
+        None => Err(
+            report!(ERRCODE_UNDEFINED_OBJECT, "role \"{name}\" does not exist")
+                .hint("Create the role on this node, after SET ha.replicate_ddl = off."),
+        ),
     }
 }
 

@@ -164,7 +164,7 @@ fn first_column(index: Oid) -> SqlResult<String> {
 fn depends_on(index: Oid, objects: &[Object]) -> SqlResult<bool> {
     let sql = "SELECT refclassid, refobjid FROM pg_depend \
                 WHERE classid = 'pg_class'::regclass AND objid = $1 AND deptype = 'n'";
-    let used: Vec<Object> = spi::read(sql, &[index.into()], |row| Ok((row.get(1)?, row.get(2)?)))?;
+    let used: Vec<Object> = spi::read(sql, &[index.into()], columns!(_, _))?;
     Ok(used.iter().any(|object| objects.contains(object)))
 }
 
@@ -210,9 +210,9 @@ pub(crate) fn require_built() -> SqlResult<()> {
     if ddl_log::building()?.is_none() && ddl_jobs::pending()?.iter().all(is_left_out) {
         return Ok(());
     }
-    Err(Report::new(
-        Code::ERRCODE_LOCK_NOT_AVAILABLE,
-        "an index of another group is still being built here",
+    Err(report!(
+        ERRCODE_LOCK_NOT_AVAILABLE,
+        "an index of another group is still being built here"
     )
     .detail("A node can join when the build has ended.")
     .hint("See ha.ddl_jobs."))

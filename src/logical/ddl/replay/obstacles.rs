@@ -84,7 +84,7 @@ impl Obstacles {
                  SELECT classid, objid FROM dependent JOIN pg_depend ON (refclassid, refobjid) = (class, object)) \
              TABLE dependent",
             &[classes.into(), oids.into()],
-            |row| Ok((row.get(1)?, row.get(2)?)),
+            columns!(_, _),
         )?;
         let mut unlogged = Vec::new();
         for (class, object) in &dependents {
@@ -103,7 +103,7 @@ impl Obstacles {
             "SELECT c.tableoid, c.oid FROM pg_index JOIN pg_class c ON c.oid = indexrelid \
               WHERE indexrelid = ANY ($1) AND NOT indisvalid AND relkind = 'i' AND NOT relispartition",
             &[oids.into()],
-            |row| Ok((row.get(1)?, row.get(2)?)),
+            columns!(_, _),
         )?);
         // The other groups have the index of a pending build.
         for job in ddl_jobs::pending()? {
@@ -152,7 +152,7 @@ impl Obstacles {
             let found: Option<(String, String)> = spi::read_one(
                 "SELECT type, identity FROM pg_identify_object($1, $2, 0) WHERE identity IS NOT NULL",
                 &[(*class).into(), (*object).into()],
-                |row| Ok((row.get(1)?, row.get(2)?)),
+                columns!(_, _),
             )?;
             if let Some((kind, name)) = found {
                 spi::execute(&format!("DROP {kind} {name} CASCADE"), &[])?;

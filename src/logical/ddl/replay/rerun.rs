@@ -356,7 +356,7 @@ impl Parsed {
                       AND conkey && ARRAY(SELECT attnum FROM pg_attribute WHERE attrelid = conrelid AND attname::text = ANY ($2)) \
                    RETURNING conrelid, conname::text";
         let arguments = [table.into(), columns.into(), dropped.into()];
-        privileged(|| Ok(spi::write(sql, &arguments, |row| Ok((row.get(1)?, row.get(2)?)))?))
+        privileged(|| Ok(spi::write(sql, &arguments, columns!(_, _))?))
     }
 
     /// Runs an ALTER DOMAIN that would check the stored values, without that check. False for other statements.

@@ -8,7 +8,6 @@ use std::time::{Duration, Instant};
 
 use pg_ha_replication::apply::quarantine::{self, ErrorClass};
 use pg_ha_replication::ddl::text;
-use pgrx::PgSqlErrorCode as Code;
 use pgrx::spi::quote_identifier;
 use serde::{Deserialize, Serialize};
 
@@ -91,8 +90,8 @@ pub(crate) fn supervise() -> SqlResult<()> {
     if bgworker::read(|| ddl_jobs::trial_result(&attempt))?.is_none() {
         if has_exited {
             let message = "the check of private rows was interrupted";
-            let failure = Report::new(Code::ERRCODE_T_R_SERIALIZATION_FAILURE, message)
-                .detail("Its worker has exited.");
+            let failure =
+                report!(ERRCODE_T_R_SERIALIZATION_FAILURE, message).detail("Its worker has exited.");
             bgworker::read(|| ddl_jobs::store_trial(&attempt, Some(&ddl_jobs::failure_of(&failure))))?;
         } else if lock_group::start(&request, bgworker::start_trial_worker) {
             return Ok(());
@@ -148,7 +147,7 @@ pub(crate) fn run_worker(queue: u32) {
 
 fn serve(request: &[u8]) -> SqlResult<()> {
     let (trial, sets): (Trial, Vec<String>) = serde_json::from_slice(request)
-        .map_err(|error| Report::new(Code::ERRCODE_INTERNAL_ERROR, error.to_string()))?;
+        .map_err(|error| report!(ERRCODE_INTERNAL_ERROR, error.to_string()))?;
     bgworker::read(|| try_and_store(&trial, &sets))
 }
 
@@ -206,7 +205,7 @@ fn try_entry(entry: &Entry, sets: &[String]) -> SqlResult<()> {
         && !text::has_word(&entry.command, "exists")
     {
         let message = format!("relation \"{}\" already exists", index.name);
-        return Err(Report::new(Code::ERRCODE_DUPLICATE_TABLE, message));
+        return Err(report!(ERRCODE_DUPLICATE_TABLE, message));
     }
     versions::require_same_meaning(entry)?;
     if let Some(plain) = versions::as_plain_index(entry) {

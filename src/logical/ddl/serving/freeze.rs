@@ -9,7 +9,6 @@ use std::sync::atomic::Ordering::Acquire;
 use std::time::{Duration, Instant};
 
 use pg_ha_replication::ddl::freeze::{Freeze, MAX_TABLES, Owner, attempt_key};
-use pgrx::PgSqlErrorCode as Code;
 use pgrx::pg_sys::Oid;
 
 use crate::logical::catalog::ddl_locks::{self, FREEZE_ROW};
@@ -18,7 +17,7 @@ use crate::logical::ddl::protocol::{FrozenTable, Reply, Terms};
 use crate::logical::ddl::waits::{self, BLOCKER_CHECK_INTERVAL, Deadline, Wait};
 use crate::logical::ddl::{freeze_lost, links};
 use crate::logical::wait::position;
-use crate::pg::error::{Report, SqlResult};
+use crate::pg::error::SqlResult;
 use crate::pg::lock::TableLock;
 use crate::pg::{latch, relation, server, session, spi, xact};
 use crate::shmem::{freeze, subscription};
@@ -86,12 +85,9 @@ fn begin(attempt: &str, terms: &Terms) -> SqlResult<()> {
         attempt: attempt_key(attempt),
         backend: server::process_id(),
         subscription: subscription.ok_or_else(|| {
-            Report::new(
-                Code::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-                "cannot freeze tables",
-            )
-            .detail("That group has no subscription to this one.")
-            .hint("See ha.status_subscriptions there, and retry the transaction.")
+            report!(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE, "cannot freeze tables")
+                .detail("That group has no subscription to this one.")
+                .hint("See ha.status_subscriptions there, and retry the transaction.")
         })?,
         timeout_ms: terms.timeout_ms,
     };
@@ -109,9 +105,9 @@ fn begin(attempt: &str, terms: &Terms) -> SqlResult<()> {
 fn resolve(table: &FrozenTable) -> SqlResult<TableLock> {
     let (schema, name) = &table.name;
     let missing = || {
-        Report::new(
-            Code::ERRCODE_UNDEFINED_TABLE,
-            format!("table \"{schema}.{name}\" does not exist"),
+        report!(
+            ERRCODE_UNDEFINED_TABLE,
+            "table \"{schema}.{name}\" does not exist"
         )
         .hint("To change a table that only some nodes have, first run SET ha.replicate_ddl = off.")
     };
@@ -131,9 +127,9 @@ pub(super) fn freeze(attempt: &str, tables: &[FrozenTable], terms: Option<&Terms
         return Ok(frozen());
     }
     let terms = terms.ok_or_else(|| {
-        Report::new(
-            Code::ERRCODE_PROTOCOL_VIOLATION,
-            "cannot freeze tables for a request without terms",
+        report!(
+            ERRCODE_PROTOCOL_VIOLATION,
+            "cannot freeze tables for a request without terms"
         )
         .hint("Install the same version of pg_ha on all nodes.")
     })?;
@@ -162,14 +158,13 @@ pub(super) fn freeze(attempt: &str, tables: &[FrozenTable], terms: Option<&Terms
     new.retain(|lock| seen.insert(*lock));
     if !new.is_empty() && update(|freeze| new.iter().all(|lock| freeze.order((*lock).into()))) == Some(false)
     {
-        return Err(Report::new(
-            Code::ERRCODE_PROGRAM_LIMIT_EXCEEDED,
-            "cannot freeze so many tables",
-        )
-        .detail(format!(
-            "A transaction can alter at most {MAX_TABLES} replicated tables."
-        ))
-        .hint("Use several transactions."));
+        return Err(
+            report!(ERRCODE_PROGRAM_LIMIT_EXCEEDED, "cannot freeze so many tables")
+                .detail(format!(
+                    "A transaction can alter at most {MAX_TABLES} replicated tables."
+                ))
+                .hint("Use several transactions."),
+        );
     }
     loop {
         // While the freezer waits in a queue, only the server can tell when the sessions ahead of it have gone.
@@ -269,7 +264,7 @@ fn used_tables(processes: Vec<i32>, ordered: Vec<Oid>) -> SqlResult<Vec<ddl_log:
             AND (l.mode IN ('RowExclusiveLock', 'RowShareLock') OR l.relation = ANY ($2)) \
             AND c.oid IN (SELECT relation FROM ha.replication_set_tables)",
         &[processes.into(), ordered.into()],
-        |row| Ok((row.get(1)?, row.get(2)?)),
+        columns!(_, _),
     )?)
 }
 

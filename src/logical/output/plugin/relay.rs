@@ -3,12 +3,11 @@
 
 use pg_ha_replication::conflict::types::Operation;
 use pg_ha_replication::protocol::codec::{Relay, Truncate};
-use pgrx::{PgSqlErrorCode, pg_sys};
+use pgrx::pg_sys;
 
 use super::{Source, encode_or_raise, plugin, row_change, truncated};
 use crate::logical::catalog::messages::RETRIED_MESSAGE;
 use crate::logical::output::session::Change;
-use crate::pg::error::Report;
 
 /// # Safety
 /// In the callback for a signed message of transaction `xid`, which is wanted.
@@ -100,7 +99,7 @@ unsafe fn row(bytes: &[u8], memory: pg_sys::MemoryContext) -> pg_sys::HeapTuple 
 
 /// Raises an error: ending the stream is better than omitting a change.
 fn unreadable(why: &str) -> ! {
-    Report::new(PgSqlErrorCode::ERRCODE_DATA_CORRUPTED, "could not forward change")
+    report!(ERRCODE_DATA_CORRUPTED, "could not forward change")
         .detail(format!("Its relay message in the WAL is invalid: {why}."))
         .hint("If a newer version of pg_ha has run on this server, reinstall that version.")
         .raise()

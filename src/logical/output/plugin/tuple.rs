@@ -7,7 +7,7 @@ use pgrx::pg_sys;
 use crate::logical::output::relation::{Column, Published};
 use crate::logical::output::session::{ColumnForm, Session};
 use crate::pg::datum::{self, Plain};
-use crate::pg::error::{Report, sentence};
+use crate::pg::error::sentence;
 use crate::pg::subxact;
 
 /// The largest frame, with room for the headers that the walsender and the subscriber add.
@@ -114,12 +114,12 @@ unsafe fn stored_bytes(
 /// Sends [`OMITTED_VALUE`] instead of a value, so that the subscriber quarantines the change and the stream goes on.
 #[cold]
 fn omit(published: &Published, column: &Column, reason: &str, out: &mut Encoder) {
-    Report::new(
-        pgrx::PgSqlErrorCode::ERRCODE_PROGRAM_LIMIT_EXCEEDED,
-        format!(
-            "cannot send column \"{}\" of a row of table \"{}.{}\"",
-            column.name, published.namespace, published.name
-        ),
+    report!(
+        ERRCODE_PROGRAM_LIMIT_EXCEEDED,
+        "cannot send column \"{}\" of a row of table \"{}.{}\"",
+        column.name,
+        published.namespace,
+        published.name
     )
     .detail(format!("{reason} The subscriber cannot apply this change."))
     .warn();

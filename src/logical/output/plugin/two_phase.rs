@@ -7,7 +7,7 @@ use core::ffi::{CStr, c_char};
 use pgrx::pg_sys;
 use pgrx::prelude::*;
 
-use super::{Origin, Report, encode_or_raise, plugin, send, send_buffered, skip, transaction};
+use super::{Origin, encode_or_raise, plugin, send, send_buffered, skip, transaction};
 use crate::logical::catalog::messages::GID_PREFIX;
 use crate::logical::output::session::Session;
 
@@ -35,9 +35,9 @@ pub(super) unsafe fn configure(ctx: *mut pg_sys::LogicalDecodingContext, wanted:
         }
         (*ctx).twophase = false;
         if (*pg_sys::MyReplicationSlot).data.two_phase {
-            Report::new(
-                PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-                "cannot disable two-phase decoding for this replication slot",
+            report!(
+                ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+                "cannot disable two-phase decoding for this replication slot"
             )
             .detail("Transactions that are already prepared would be sent again when they commit.")
             .hint(
