@@ -79,21 +79,46 @@ COMMENT ON FUNCTION ha.column_set_merge(regclass, name, text) IS
 
 CREATE TABLE ha.replica_triggers (relation regclass, trigger_name name, PRIMARY KEY (relation, trigger_name));
 COMMENT ON TABLE ha.replica_triggers IS 'internal: the triggers and rules that are meant to fire on applied changes; an event trigger has the relation 0';
--- Backups -----------------------------------------------------------------------------------------------------
 
--- All arguments have defaults, so there can be only one function. It keeps the former one's grantees.
-DO $backup_configure$
+-- Functions with a new argument -------------------------------------------------------------------------------
+
+-- The argument has a default, so there can be only one function of each name. It keeps the former one's grantees.
+DO $grantees$
 DECLARE
     grants text := (
-        SELECT string_agg(format('GRANT EXECUTE ON FUNCTION ha.backup_configure TO %s %s;',
+        SELECT string_agg(format('GRANT EXECUTE ON FUNCTION ha.%I TO %s %s;', p.proname,
                                  CASE a.grantee WHEN 0 THEN 'PUBLIC' ELSE a.grantee::regrole::text END,
                                  CASE WHEN a.is_grantable THEN 'WITH GRANT OPTION' END), '')
           FROM pg_proc p, aclexplode(p.proacl) a
-         WHERE p.oid = 'ha.backup_configure(text, text, text, interval, text)'::regprocedure AND a.grantee <> p.proowner);
+         WHERE p.pronamespace = 'ha'::regnamespace AND p.proname IN ('backup_configure', 'node_set', 'rejoin')
+           AND a.grantee <> p.proowner);
 BEGIN
-    PERFORM set_config('pg_ha_script.backup_configure', coalesce(grants, ''), true);
+    PERFORM set_config('pg_ha_script.grants', coalesce(grants, ''), true);
 END
-$backup_configure$;
+$grantees$;
+
+DROP FUNCTION ha.node_set(name, text, text);
+CREATE FUNCTION ha.node_set(node_name name, option text, value text, force boolean = false) RETURNS void
+    LANGUAGE c VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp
+    AS 'MODULE_PATHNAME', 'node_set_with_consent_wrapper';
+COMMENT ON FUNCTION ha.node_set(name, text, text, boolean) IS
+    'sets an option of a node: dsn, region, priority (0 to 1000; the highest is preferred and 0 is never promoted), '
+    'nofailover (on: never promoted automatically), nosync (on: commits never wait for it), noloadbalance (on: gets no '
+    'reads from routers, and fails the HTTP check /replica), reporting (on: all three, and no vote; its own read port '
+    'still leads to it) or weight (0 to 1000, default 100: its share of the routers'' reads). A new dsn also applies to '
+    'the local subscription to that node''s group, which reconnects. A change that takes the group''s automatic failover '
+    'away needs force';
+
+DROP FUNCTION ha.rejoin(name);
+CREATE FUNCTION ha.rejoin(node_name name = NULL, discard boolean = false) RETURNS text
+    LANGUAGE c VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp
+    AS 'MODULE_PATHNAME', 'rejoin_with_consent_wrapper';
+COMMENT ON FUNCTION ha.rejoin(name, boolean) IS
+    'readmits a member that a forced promotion left in an older generation; call it on that member or on the primary. '
+    'It needs discard unless the member has found that it has no commit that the primary lacks. '
+    'For any other member it retries a postponed rejoin now, and on a stand-alone node that lost its state directory '
+    'it recovers the node''s identity. Returns a description of the outcome';
+
 DROP FUNCTION ha.backup_configure(text, text, text, interval, text);
 CREATE FUNCTION ha.backup_configure(driver text = NULL, location text = NULL, schedule text = 'unchanged',
                                     retention interval = NULL, verify_schedule text = 'unchanged',
@@ -108,8 +133,19 @@ COMMENT ON FUNCTION ha.backup_configure(text, text, text, interval, text, text) 
     'that has backups already. With key_file, a file of age-keygen on each member, the driver directory encrypts to its '
     'first key; NULL ends that. Needs archive_mode, and sets archive_command on all members unless the user has one. It '
     'runs programs as the server''s user, so grant it as you would superuser. A rollback does not undo it';
-REVOKE ALL ON FUNCTION ha.backup_configure FROM PUBLIC;
-DO $backup_configure$ BEGIN EXECUTE current_setting('pg_ha_script.backup_configure'); END $backup_configure$;
+
+REVOKE ALL ON FUNCTION ha.backup_configure, ha.node_set, ha.rejoin FROM PUBLIC;
+DO $grantees$ BEGIN EXECUTE current_setting('pg_ha_script.grants'); END $grantees$;
+
+-- For the command ---------------------------------------------------------------------------------------------
+
+CREATE FUNCTION ha.explain_switchover(target name, OUT successor name, OUT obstacle text) RETURNS SETOF record
+    LANGUAGE c VOLATILE PARALLEL RESTRICTED SET search_path = pg_catalog, pg_temp ROWS 1
+    AS 'MODULE_PATHNAME', 'explain_switchover_wrapper';
+COMMENT ON FUNCTION ha.explain_switchover(name) IS
+    'internal: the member that ha.switchover() would promote now, or why it would be refused';
+REVOKE ALL ON FUNCTION ha.explain_switchover(name) FROM PUBLIC;
+GRANT EXECUTE ON FUNCTION ha.explain_switchover(name) TO pg_monitor;
 
 CREATE FUNCTION ha.backup_start_full() RETURNS bigint
     LANGUAGE c VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp

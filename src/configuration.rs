@@ -183,7 +183,8 @@ fn check_parameters(wanted: &Wanted, plan: &mut Plan) -> SqlResult<()> {
     Err(report)
 }
 
-fn check_members(wanted: &Wanted, plan: &Plan) -> SqlResult<()> {
+/// Adds the loss of the group's failover to the plan.
+fn check_members(wanted: &Wanted, plan: &mut Plan) -> SqlResult<()> {
     let key = Key::Member {
         member: require_local_node()?.node_name,
         option: "reporting".to_owned(),
@@ -195,6 +196,12 @@ fn check_members(wanted: &Wanted, plan: &Plan) -> SqlResult<()> {
         let report = invalid(format!("cannot set {key}, because that member is the primary"));
         return Err(at(wanted.line_of(&key), report.hint("Switch over first.")));
     }
+    let options = plan.changes.iter().filter_map(|change| match &change.key {
+        Key::Member { member, option } => Some((member.clone(), option.clone(), change.to.clone()?)),
+        _ => None,
+    });
+    let loss = commands::losses::lost_failover(options.collect())?;
+    plan.losses.extend(loss);
     Ok(())
 }
 
@@ -324,7 +331,7 @@ pub(crate) fn plan(mut wanted: Wanted, length: Length) -> SqlResult<Plan> {
     plan.mismatches = wanted.layout.differences(&present.layout, is_same_host);
     survey.drift(&present, &file, has_own_lines, &mut plan);
     check_backups(&present, &wanted, &mut plan)?;
-    check_members(&wanted, &plan)?;
+    check_members(&wanted, &mut plan)?;
     check_rules(&present, &wanted, &plan)?;
     check_parameters(&wanted, &mut plan)?;
     check_on_members(&present, &wanted, &mut plan)?;

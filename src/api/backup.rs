@@ -8,6 +8,7 @@ use serde_json::Value;
 use super::arguments::{duration, longest_duration, optional, required};
 use crate::backup::commands::{self, NewConfig};
 use crate::backup::status;
+use crate::group::changes;
 use crate::pg::error::or_raise;
 use crate::pg::text::{Json, Text};
 
@@ -20,14 +21,8 @@ fn backup_configure(
     retention: Option<Interval>,
     verify_schedule: Option<Text>,
 ) {
-    or_raise(commands::configure(NewConfig {
-        driver: optional(driver),
-        location: optional(location),
-        schedule: optional(schedule),
-        retention: retention.map(longest_duration),
-        verify_schedule: optional(verify_schedule),
-        key_file: Some(commands::UNCHANGED.to_owned()),
-    }));
+    let key_file = Some(Text(commands::UNCHANGED.to_owned()));
+    backup_configure_with_key(driver, location, schedule, retention, verify_schedule, key_file);
 }
 
 #[pg_extern(sql = false)]
@@ -39,19 +34,20 @@ fn backup_configure_with_key(
     verify_schedule: Option<Text>,
     key_file: Option<Text>,
 ) {
-    or_raise(commands::configure(NewConfig {
+    let config = NewConfig {
         driver: optional(driver),
         location: optional(location),
         schedule: optional(schedule),
         retention: retention.map(longest_duration),
         verify_schedule: optional(verify_schedule),
         key_file: optional(key_file),
-    }));
+    };
+    or_raise(changes::record(|| commands::configure(config)));
 }
 
 #[pg_extern(sql = false)]
 fn backup_disable() -> bool {
-    or_raise(commands::disable())
+    or_raise(changes::record(commands::disable))
 }
 
 #[pg_extern(sql = false)]

@@ -7,7 +7,7 @@ use serde_json::json;
 
 use super::arguments::{longest_duration, optional, required, text};
 use crate::configuration;
-use crate::group::{access, document};
+use crate::group::{access, changes, document};
 use crate::node::peer::handshake::invalid;
 use crate::pg::error::or_raise;
 use crate::pg::text::{Json, Text};
@@ -30,7 +30,7 @@ fn access_add(
         method: text("method", method),
         options: optional(options).unwrap_or_default(),
     };
-    or_raise(access::add(rule, rule_number))
+    or_raise(changes::record(|| access::add(rule, rule_number)))
 }
 
 #[pg_extern(sql = false)]
@@ -40,7 +40,8 @@ fn access_drop(address: Option<Text>, database: Option<Text>, role: Option<Text>
         databases: optional(database),
         roles: optional(role),
     };
-    or_raise(access::remove(&text("address", address), &selection)) as i32
+    let address = text("address", address);
+    or_raise(changes::record(|| access::remove(&address, &selection))) as i32
 }
 
 #[pg_extern(sql = false)]
@@ -56,10 +57,8 @@ fn access_lines() -> Option<Text> {
 
 #[pg_extern(sql = false)]
 fn access_replace(expected: Option<Text>, lines: Option<Text>) -> Option<Text> {
-    let lacking = or_raise(access::replace(
-        optional(expected).as_deref(),
-        &text("lines", lines),
-    ));
+    let (expected, lines) = (optional(expected), text("lines", lines));
+    let lacking = or_raise(changes::record(|| access::replace(expected.as_deref(), &lines)));
     lacking.map(|names| Text(names.join(", ")))
 }
 
@@ -77,7 +76,8 @@ fn config_in_effect() -> Text {
 #[pg_extern(sql = false)]
 fn config_step(step: Option<Json>) {
     let step = serde_json::from_value(required("step", step).0).map_err(|error| invalid("request", &error));
-    or_raise(configuration::take_step(or_raise(step)));
+    let step = or_raise(step);
+    or_raise(changes::record(|| configuration::take_step(step)));
 }
 
 #[pg_extern(sql = false)]

@@ -7,6 +7,7 @@ use pgrx::{name, pg_extern};
 
 use super::arguments::{connection_string, new_node_name, optional, region_name, required, text};
 use crate::doctor;
+use crate::group::changes;
 use crate::pg::error::or_raise;
 use crate::pg::text::{Json, Name, Text};
 use crate::topology::commands::{self, parameters, restart};
@@ -44,24 +45,35 @@ fn witness_create(node_name: Option<Name>, dsn: Option<Text>, region: Option<Tex
 
 #[pg_extern(sql = false)]
 fn promote(node_name: Option<Name>, force: Option<bool>) -> Text {
-    Text(or_raise(commands::promote(
-        optional(node_name),
-        required("force", force),
-    )))
+    let (node_name, force) = (optional(node_name), required("force", force));
+    let what = if force {
+        "a forced promotion"
+    } else {
+        "a promotion"
+    };
+    changes::request(what, node_name.as_deref());
+    Text(or_raise(commands::promote(node_name, force)))
 }
 
 #[pg_extern(sql = false)]
 fn switchover(target: Option<Name>, at: Option<TimestampWithTimeZone>) -> Text {
-    Text(or_raise(commands::switchover(optional(target), at)))
+    let target = optional(target);
+    changes::request(
+        at.map_or("a switchover", |_| "a new time for a switchover"),
+        target.as_deref(),
+    );
+    Text(or_raise(commands::switchover(target, at)))
 }
 
 #[pg_extern(sql = false)]
 fn pause() -> bool {
+    changes::request("a pause of automatic failover", None);
     or_raise(commands::set_paused(true))
 }
 
 #[pg_extern(sql = false)]
 fn resume() -> bool {
+    changes::request("automatic failover again", None);
     or_raise(commands::set_paused(false))
 }
 
@@ -84,14 +96,35 @@ fn restore_step(step: Option<Json>) -> Json {
     )))
 }
 
+/// `ha.rejoin` in the catalog of `Release::PREVIOUS`.
 #[pg_extern(sql = false)]
 fn rejoin(node_name: Option<Name>) -> Text {
-    Text(or_raise(commands::rejoin(optional(node_name))))
+    rejoin_with_consent(node_name, Some(true))
+}
+
+#[pg_extern(sql = false)]
+fn rejoin_with_consent(node_name: Option<Name>, discard: Option<bool>) -> Text {
+    let (node_name, discard) = (optional(node_name), required("discard", discard));
+    if discard {
+        changes::request("a rejoin that may discard commits", node_name.as_deref());
+    }
+    Text(or_raise(commands::rejoin(node_name, discard)))
+}
+
+#[pg_extern(sql = false)]
+fn explain_switchover(
+    target: Option<Name>,
+) -> TableIterator<'static, (name!(successor, Option<Name>), name!(obstacle, Option<Text>))> {
+    TableIterator::once(match or_raise(commands::explain_switchover(optional(target))) {
+        Ok(successor) => (Some(Name(successor)), None),
+        Err(obstacle) => (None, Some(Text(obstacle))),
+    })
 }
 
 #[pg_extern(sql = false)]
 fn config_set(option: Option<Text>, value: Option<Text>) {
-    or_raise(commands::config_set(text("option", option), text("value", value)));
+    let (option, value) = (text("option", option), text("value", value));
+    or_raise(changes::record(|| commands::config_set(option, value)));
 }
 
 #[pg_extern(sql = false)]
@@ -169,7 +202,8 @@ fn explain_failover() -> TableIterator<
 
 #[pg_extern(sql = false)]
 fn parameter_set(name: Option<Text>, value: Option<Text>) {
-    or_raise(parameters::set(&text("name", name), optional(value)));
+    let name = text("name", name);
+    or_raise(changes::record(|| parameters::set(&name, optional(value))));
 }
 
 #[pg_extern(sql = false)]
@@ -194,12 +228,16 @@ fn is_restart_pending(node_name: Option<Text>) -> Option<bool> {
 
 #[pg_extern(sql = false)]
 fn restart(node_name: Option<Name>) -> Text {
-    Text(or_raise(restart::restart(optional(node_name))))
+    let node_name = optional(node_name);
+    changes::request("a restart", node_name.as_deref());
+    Text(or_raise(restart::restart(node_name)))
 }
 
 #[pg_extern(sql = false)]
 fn reinit(node_name: Option<Name>) -> Text {
-    Text(or_raise(restart::reinit(text("node_name", node_name))))
+    let node_name = text("node_name", node_name);
+    changes::request("a new copy of the data", Some(&node_name));
+    Text(or_raise(restart::reinit(node_name)))
 }
 
 #[pg_extern(sql = false)]

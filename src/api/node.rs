@@ -6,6 +6,7 @@ use pgrx::{JsonB, name, pg_extern};
 
 use super::arguments::{connection_string, new_node_name, optional, region_name, required, text};
 use crate::doctor;
+use crate::group::changes;
 use crate::group::fence::reads;
 use crate::group::tablespace;
 use crate::logical::dormancy::{self, explain, step};
@@ -41,14 +42,27 @@ fn node_create(
 
 #[pg_extern(sql = false)]
 fn node_drop(node_name: Option<Name>, if_exists: Option<bool>) -> bool {
-    or_raise(node::node_drop(
-        text("node_name", node_name),
-        required("if_exists", if_exists),
-    ))
+    let name = text("node_name", node_name);
+    let is_dropped = or_raise(node::node_drop(name.clone(), required("if_exists", if_exists)));
+    if is_dropped {
+        changes::request("a removal", Some(&name));
+    }
+    is_dropped
+}
+
+/// `ha.node_set` in the catalog of `Release::PREVIOUS`.
+#[pg_extern(sql = false)]
+fn node_set(node_name: Option<Name>, option: Option<Text>, value: Option<Text>) {
+    node_set_with_consent(node_name, option, value, Some(true));
 }
 
 #[pg_extern(sql = false)]
-fn node_set(node_name: Option<Name>, option: Option<Text>, value: Option<Text>) {
+fn node_set_with_consent(
+    node_name: Option<Name>,
+    option: Option<Text>,
+    value: Option<Text>,
+    force: Option<bool>,
+) {
     let node_name = text("node_name", node_name);
     let option = text("option", option);
     let value = if option == "dsn" {
@@ -56,7 +70,10 @@ fn node_set(node_name: Option<Name>, option: Option<Text>, value: Option<Text>) 
     } else {
         optional(value)
     };
-    or_raise(node::node_set(node_name, option, value));
+    let force = required("force", force);
+    or_raise(changes::record(|| {
+        node::node_set(node_name, option, value, force)
+    }));
 }
 
 #[pg_extern(sql = false)]
@@ -96,6 +113,7 @@ fn node_exchange(nodes: Option<Json>) -> Json {
             Topic::Tablespace => tablespace::respond(&question),
             Topic::Memory => crate::group::warming::respond(question),
             Topic::MissingPages => Ok(crate::group::scrub::successor::missing_here().into()),
+            Topic::LostCommits => Ok(crate::group::lost_commits::may_exist().into()),
             Topic::BackupKeys => crate::backup::keys::respond(&question),
         }
         .map(|answer| topic.reply(answer)),

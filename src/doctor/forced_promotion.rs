@@ -27,14 +27,14 @@ pub(super) fn own() -> Option<Check> {
             "its lost commits are not listed yet".to_owned(),
             format!(
                 "It lists them once it is a standby, has replayed its WAL, and reaches the new primary. To take it back \
-                 without a list, run here: SELECT ha.rejoin(). {LOSS}"
+                 without a list, run here: SELECT ha.rejoin(discard => true). {LOSS}"
             ),
         ),
         Some(summary) if summary.may_have_commits() => (
             format!("it keeps {} that the new primary lacks", summary.describe()),
             format!(
                 "It accepts no writes, and can be read. See ha.lost_commits here, and copy the rows that you need to the \
-                 primary. Then run here: SELECT ha.rejoin(). {LOSS}"
+                 primary. Then run here: SELECT ha.rejoin(discard => true). {LOSS}"
             ),
         ),
         Some(_) => (
@@ -57,7 +57,7 @@ pub(super) fn hint(node: &Node, row: Option<&NodeRow>) -> Option<String> {
     if is_stale() {
         return Some(format!(
             "A forced promotion has detached this server from its group. See ha.lost_commits. To take it back, run \
-             here: SELECT ha.rejoin(). {LOSS}"
+             here: SELECT ha.rejoin(discard => true). {LOSS}"
         ));
     }
     let name = quote_literal(&node.node_name);
@@ -66,7 +66,7 @@ pub(super) fn hint(node: &Node, row: Option<&NodeRow>) -> Option<String> {
         return Some(format!(
             "It has not returned since a forced promotion. Once its server runs, it returns by itself, unless it is the \
              last member with commits that the primary lacks. In that case see ha.lost_commits there, copy the rows that \
-             you need, and run: SELECT ha.rejoin({name}). {LOSS} If it is gone for good, remove it with \"pg_ha part\"."
+             you need, and run: SELECT ha.rejoin({name}, discard => true). {LOSS} If it is gone for good, remove it with \"pg_ha part\"."
         ));
     }
     let was_forced = shmem::area()?.group.read(|group| group.generation) > 1;
@@ -75,7 +75,7 @@ pub(super) fn hint(node: &Node, row: Option<&NodeRow>) -> Option<String> {
     (was_forced && is_left_behind).then(|| {
         format!(
             "A forced promotion has detached it, and it stays so even while its server runs. With that server running, see \
-             ha.lost_commits there, and copy the rows that you need. Then run on the primary: SELECT ha.rejoin({name}). \
+             ha.lost_commits there, and copy the rows that you need. Then run on the primary: SELECT ha.rejoin({name}, discard => true). \
              {LOSS} If it is gone for good, remove it with \"pg_ha part\"."
         )
     })

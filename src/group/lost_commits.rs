@@ -208,6 +208,11 @@ pub(crate) fn summary() -> Option<Summary> {
     open().ok().flatten().map(|(summary, _)| summary)
 }
 
+/// Whether a rewind of this member could discard commits. That is unknown until it has listed them.
+pub(crate) fn may_exist() -> bool {
+    !are_readable() || summary().is_none_or(|summary| summary.may_have_commits())
+}
+
 /// Whether this member still has the rows of its lost commits. Once it has rejoined, the ids in the list are those of
 /// other transactions.
 pub(crate) fn are_readable() -> bool {

@@ -5,6 +5,7 @@ pub(crate) mod address;
 pub(crate) mod analyze;
 pub(crate) mod archive;
 pub(crate) mod backup_launcher;
+pub(crate) mod changes;
 pub(crate) mod clients;
 pub(crate) mod concerns;
 pub(crate) mod consumers;

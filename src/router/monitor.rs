@@ -58,9 +58,11 @@ const VIEWS: &[Section] = &[
         "SELECT pg_snapshot_xmax(pg_current_snapshot())::text::numeric AS transactions, \
                 EXISTS (SELECT FROM pg_settings WHERE pending_restart) AS pending_restart",
     ),
+    // The page needs no password, so it does not say who has changed what.
     (
         "events",
-        "SELECT extract(epoch FROM at) AS at, kind, severity, message FROM ha.events ORDER BY at DESC LIMIT 12",
+        "SELECT extract(epoch FROM at) AS at, kind, severity, message FROM ha.events WHERE kind <> 'change' \
+          ORDER BY at DESC LIMIT 12",
     ),
     // Without the location, which may hold credentials.
     (

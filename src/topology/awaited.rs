@@ -18,7 +18,7 @@ pub(super) fn apply(name: &str, is_open: impl Fn(&str) -> bool) -> SqlResult<()>
     }
     for (member, option, value) in own {
         if is_open(&option) {
-            node::node_set(member, option, Some(value))?;
+            node::node_set(member, option, Some(value), true)?;
         }
     }
     xact::after_commit(move || {

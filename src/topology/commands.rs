@@ -1,5 +1,6 @@
 //! What a session can ask of the local group's controller: changes of primary, settings and history.
 
+pub(crate) mod losses;
 pub(crate) mod parameters;
 pub(crate) mod restart;
 
@@ -10,7 +11,7 @@ use serde_json::Value;
 
 use crate::group::{membership, retirement};
 use crate::node::recover_identity;
-use crate::pg::error::SqlResult;
+use crate::pg::error::{SqlResult, sentence};
 use crate::pg::{latch, server};
 use crate::router::session;
 use crate::shmem::mailbox::request::{self, FROM_PEER, LOCAL_TIMEOUT, QUORUM_TIMEOUT, Request, unreadable};
@@ -45,7 +46,7 @@ fn reject_if_stale() -> SqlResult<()> {
         ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
         "cannot change the primary from this member"
     )
-    .detail(crate::pg::error::sentence(&why))
+    .detail(sentence(&why))
     .hint("Connect to the new primary. See ha.doctor() here for how to take this member back."))
 }
 
@@ -64,11 +65,13 @@ pub(crate) fn promote(node_name: Option<String>, force: bool) -> SqlResult<Strin
             .hint("Name a standby: SELECT ha.promote('<name>').")
         })?),
     };
-    retirement::reject()?;
-    if !force {
-        reject_if_stale()?;
-    }
     session::exempt_from_drain();
+    if force {
+        retirement::reject()?;
+    } else {
+        check_switchover(node_name.as_deref())?;
+        losses::warn_of_unlogged_tables()?;
+    }
     text(request::call_controller(
         &Request::Promote { node_name, force },
         PRIMARY_CHANGE_TIMEOUT,
@@ -81,12 +84,34 @@ pub(crate) fn explain_promotion() -> SqlResult<Vec<(String, String)>> {
     serde_json::from_value(rows).map_err(unreadable)
 }
 
-/// Performs or schedules a switchover.
-pub(crate) fn switchover(target: Option<String>, at: Option<TimestampWithTimeZone>) -> SqlResult<String> {
+/// The checks of a planned change of primary that the controller does not make.
+fn check_switchover(target: Option<&str>) -> SqlResult<()> {
     retirement::reject()?;
     reject_if_stale()?;
+    crate::group::scrub::successor::check(target)
+}
+
+/// The member that a switchover would promote now, or why it would be refused.
+pub(crate) fn explain_switchover(target: Option<String>) -> SqlResult<Result<String, String>> {
+    if let Err(refusal) = check_switchover(target.as_deref()) {
+        let parts = [refusal.detail_text(), refusal.hint_text()].map(Option::unwrap_or_default);
+        return Ok(Err(format!(
+            "{} {}",
+            sentence(refusal.message()),
+            parts.join(" ")
+        )));
+    }
+    let answer = request::call_controller(&Request::ExplainSwitchover(target), LOCAL_TIMEOUT)?;
+    serde_json::from_value(answer).map_err(unreadable)
+}
+
+/// Performs or schedules a switchover.
+pub(crate) fn switchover(target: Option<String>, at: Option<TimestampWithTimeZone>) -> SqlResult<String> {
     session::exempt_from_drain();
-    crate::group::scrub::successor::check(target.as_deref())?;
+    check_switchover(target.as_deref())?;
+    if at.is_none() {
+        losses::warn_of_unlogged_tables()?;
+    }
     text(request::call_controller(
         &Request::Switchover {
             target,
@@ -108,12 +133,15 @@ pub(crate) fn set_paused(paused: bool) -> SqlResult<bool> {
 }
 
 /// Rejoins a detached member, or recovers the identity of a node that lost its state directory.
-pub(crate) fn rejoin(node_name: Option<String>) -> SqlResult<String> {
+pub(crate) fn rejoin(node_name: Option<String>, may_discard: bool) -> SqlResult<String> {
     if let Some(node) = recover_identity::former_node(node_name.as_deref())? {
         return recover_identity::recover(&node);
     }
     if let Some(message) = super::further_database::recover()? {
         return Ok(message);
+    }
+    if !may_discard {
+        losses::require_no_discard(node_name.clone())?;
     }
     let answer = request::call_controller(&Request::Rejoin { node_name }, PRIMARY_CHANGE_TIMEOUT)?;
     crate::pg::injection::point!("rejoin_answered");

@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering::Acquire;
 
 use pg_ha_model::NodeId;
 use pg_ha_model::group::{Entries, REPORTING};
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::{awaited, commands, further_database, member_id, witness};
 use crate::group::access;
@@ -264,21 +264,20 @@ pub(crate) fn set_member(node: &Node, option: &str) -> SqlResult<()> {
         }
         return Ok(());
     }
-    let value = match option {
-        "dsn" => node.dsn.clone(),
-        "region" => node.region.clone().unwrap_or_default(),
-        "priority" => node.priority.to_string(),
-        other => node
-            .options
-            .get(other)
-            .and_then(Value::as_bool)
-            .unwrap_or_default()
-            .to_string(),
-    };
-    set(node.node_id, option, value)?;
+    set(node.node_id, option, option_value(node, option))?;
     match option {
         "region" => announce_new_region(node),
         _ => Ok(()),
+    }
+}
+
+/// An option other than the weight, as the controller takes it.
+pub(super) fn option_value(node: &Node, option: &str) -> String {
+    match option {
+        "dsn" => node.dsn.clone(),
+        "region" => node.region.clone().unwrap_or_default(),
+        "priority" => node.priority.to_string(),
+        other => node.options[other].as_bool().unwrap_or_default().to_string(),
     }
 }
 

@@ -4,6 +4,7 @@ use pg_ha_model::NodeId;
 use pgrx::JsonB;
 use serde_json::json;
 
+use super::commands::losses;
 use super::{further_database, member_id, members, options, standby_slots, witness};
 use crate::logical::catalog::{
     conflict_rules, dormancy as dormancy_state, origins, schema_mode, subscription_names, subscriptions,
@@ -378,7 +379,7 @@ fn require_no_members(own: &Node) -> SqlResult<()> {
             quoted_list(members.iter().map(|node| node.node_name.as_str()))
         ))
         .hint(format!(
-            "Drop them first: SELECT ha.node_set({0}, 'nosync', 'on'), and a moment later SELECT ha.node_drop({0})",
+            "Drop them first: SELECT ha.node_set({0}, 'nosync', 'on', force => true), and a moment later SELECT ha.node_drop({0})",
             pgrx::spi::quote_literal(&first.node_name)
         )));
     }
@@ -504,8 +505,8 @@ fn drop_other(node: &Node) -> SqlResult<bool> {
     Ok(true)
 }
 
-/// Changes one option of a node.
-pub(crate) fn node_set(name: String, option: String, value: Option<String>) -> SqlResult<()> {
+/// Changes one option of a node. Without `force` it must leave the group its failover.
+pub(crate) fn node_set(name: String, option: String, value: Option<String>, force: bool) -> SqlResult<()> {
     let is_further = shmem::databases::is_further();
     if option != "dsn" || !shmem::is_group_of_several() || is_further {
         reject_in_recovery("change a node")?;
@@ -556,6 +557,9 @@ pub(crate) fn node_set(name: String, option: String, value: Option<String>) -> S
         }
     }
     catalog::lock()?;
+    if !force && option != "dsn" {
+        losses::require_failover(&name, &option, members::option_value(&node, &option))?;
+    }
     if option == "dsn" && node.node_uid == local.node_uid {
         passwords::adopt(&node.dsn, &other_dsns(&local)?)?;
     }

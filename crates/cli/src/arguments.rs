@@ -138,6 +138,9 @@ pub(crate) enum ClientCommand {
         /// Do it at this time instead; "infinity" cancels a scheduled one
         #[arg(long, value_name = "TIME")]
         at: Option<String>,
+        /// Do not ask on a terminal before unlogged tables are emptied
+        #[arg(short, long)]
+        yes: bool,
         /// Succeed without a change if the node is the primary already
         #[arg(long, requires = "node", conflicts_with = "at")]
         if_not_primary: bool,

@@ -37,6 +37,7 @@ use crate::terminal::{interrupt, outcome, output};
 fn main() {
     let arguments = help::arguments_or_exit();
     interrupt::install();
+    std::sync::LazyLock::force(&cluster::release::OS_USER);
     let result = run(&arguments);
     if let Err(error) = &result {
         output::step(&error.to_string());
@@ -189,12 +190,13 @@ fn run_client(command: &ClientCommand, parameters: &Conninfo) -> Result<bool> {
             node,
             group,
             at,
+            yes,
             if_not_primary,
             ..
         } => {
             let session = session()?.into_named_group(group.as_deref())?;
-            if let Some(node) = node.as_deref().filter(|_| at.is_none()) {
-                dry_run::require_fit(&session, node)?;
+            if at.is_none() {
+                dry_run::check(&session, node.as_deref(), *yes)?;
             }
             let change = |session| operations::switchover(session, node.as_deref(), at.as_deref());
             group::make_primary(session, node.as_deref(), *if_not_primary, change)?
@@ -206,8 +208,12 @@ fn run_client(command: &ClientCommand, parameters: &Conninfo) -> Result<bool> {
             if_not_primary,
             ..
         } => {
+            let session = session()?;
+            if !force {
+                dry_run::check(&session, Some(node.as_deref().unwrap_or(&session.name)), *yes)?;
+            }
             let change = |session| group::promote(session, node.as_deref(), *force, *yes);
-            group::make_primary(session()?, node.as_deref(), *if_not_primary, change)?
+            group::make_primary(session, node.as_deref(), *if_not_primary, change)?
         }
         ClientCommand::Pause(_) => group::set_paused(&session()?, true)?,
         ClientCommand::Resume(_) => group::set_paused(&session()?, false)?,

@@ -3,6 +3,7 @@
 //! A function of [`plan`] checks a request and returns its [`Plan`]. [`Requests`] then steps it until the group has
 //! reached its [`Goal`].
 
+pub mod consent;
 pub mod force;
 mod goal;
 mod pending;

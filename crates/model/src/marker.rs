@@ -5,6 +5,9 @@
 //! A member's faults are typed in its [report](crate::report). Their markers are read only where that is missing, on a
 //! catalog of `Release::PREVIOUS`.
 
+/// The setting in which the command names its user in the operating system, for `ha.events`.
+pub const OS_USER_SETTING: &str = "pg_ha.os_user";
+
 /// Ends the message with which a fenced server refuses a write.
 pub const FENCED: &str = " is fenced";
 

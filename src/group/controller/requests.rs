@@ -4,7 +4,7 @@
 use std::time::{Duration, Instant};
 
 use pg_ha_failover::request::{
-    Goal, Plan, Progress, Reply, RequestError, RequestId, Requests, force, no_member, plan,
+    Goal, Plan, Progress, Reply, RequestError, RequestId, Requests, consent, force, no_member, plan,
 };
 use pg_ha_failover::{commits, start_delay, strictness};
 use pg_ha_model::group::{GroupState, Member, MemberId, MemberKind, REPORTING, RaftRole, SETTINGS};
@@ -179,6 +179,18 @@ impl Controller {
             Request::Restore(step) => Submit(restore::plan(core?, step)?),
             Request::RestoreStanding => Answer(json!(restore::standing(&self.view)?)),
             Request::ExplainPromotion => Answer(json!(force::explain(core?, is_forcing)?)),
+            Request::ExplainSwitchover(target) => {
+                Answer(json!(plan::explain_switchover(core?, target.as_deref())))
+            }
+            Request::ExplainOptions(options) => Answer(json!(
+                state
+                    .ok()
+                    .and_then(|state| consent::lost_failover(state, &options))
+            )),
+            Request::ExplainRejoin(name) => {
+                let member = consent::rewound_by_rejoin(core?, name.as_deref());
+                Answer(json!(member.map(|member| (&member.name, &member.dsn))))
+            }
             Request::Explain(faults) => Answer(self.candidates(faults)?),
             Request::ExplainCommits => Answer(json!(commits::notice(core?.view()))),
             Request::Settings => Answer(settings(state?)),

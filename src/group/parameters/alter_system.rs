@@ -11,7 +11,7 @@ use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 
 use super::{ALTERED_PREFIX, Changes, auto_conf_text, get, local_names, store, write_own};
 use crate::group::document::survey;
-use crate::group::membership;
+use crate::group::{changes, membership};
 use crate::node::entries;
 use crate::pg::error::{Report, SqlResult};
 use crate::pg::{config, latch, server, subxact};
@@ -60,7 +60,8 @@ fn share(name: &str, value: Option<&str>) -> SqlResult<()> {
 
 fn finish(name: &str, old: Option<String>) {
     let new = auto_conf::value(&auto_conf_text(), name);
-    let shared = subxact::run(|| share(name, new.as_deref())).unwrap_or_else(|caught| Err(caught.into()));
+    let shared = subxact::run(|| changes::record(|| share(name, new.as_deref())))
+        .unwrap_or_else(|caught| Err(caught.into()));
     if let Err(report) = shared {
         let former = Changes::from([(name.to_owned(), old)]);
         if let Err(failure) = latch::try_poll(LOCK_TIMEOUT, || write_own(&former)) {

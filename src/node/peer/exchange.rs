@@ -29,6 +29,8 @@ pub(crate) enum Topic {
     BackupKeys,
     /// The pages that it has in memory.
     Memory,
+    /// Whether it may have commits that a forced promotion has lost.
+    LostCommits,
 }
 
 pub(crate) enum Exchange {
@@ -47,6 +49,7 @@ impl Exchange {
             Topic::MissingPages,
             Topic::BackupKeys,
             Topic::Memory,
+            Topic::LostCommits,
         ]
         .into_iter()
         .find_map(question);
@@ -64,6 +67,7 @@ impl Topic {
             Topic::MissingPages => "missing_pages",
             Topic::BackupKeys => "backup_keys",
             Topic::Memory => "memory",
+            Topic::LostCommits => "lost_commits",
         }
     }
 

@@ -138,6 +138,12 @@ pub(crate) enum Request {
     },
     /// The rows of `ha.explain_promotion`.
     ExplainPromotion,
+    /// The member that a switchover would promote, or why none.
+    ExplainSwitchover(Option<String>),
+    /// Whether these options of members would take the group's failover away, in a sentence.
+    ExplainOptions(Vec<(String, String, String)>),
+    /// The name and the DSN of the member that a rejoin would rewind.
+    ExplainRejoin(Option<String>),
     /// `at`: microseconds since 2000; None: now.
     Switchover {
         target: Option<String>,

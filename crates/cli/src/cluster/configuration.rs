@@ -131,8 +131,9 @@ fn make(primary: &Connection, change: &Change) -> Result<()> {
     let made = match &change.key {
         Key::Group(name) => primary.execute("SELECT ha.config_set($1, $2)", &[name, &change.to]),
         Key::Parameter(name) => primary.execute("SELECT ha.parameter_set($1, $2)", &[name, &change.to]),
+        // The plan has named the loss of a failover.
         Key::Member { member, option } => primary.execute(
-            "SELECT ha.node_set($1, $2, nullif($3, ''))",
+            &release::with_consent(primary, "ha.node_set", "$1, $2, nullif($3, '')")?,
             &[member, option, &change.to],
         ),
         Key::MemberParameter { member, name } => {

@@ -6,10 +6,10 @@ use pg_ha_model::marker;
 
 use super::connection::Connection;
 use super::session::Session;
-use super::shard_addresses;
 use super::site_change::SiteChange;
 use super::sites::GroupView;
 use super::watch::{self, Knowledge};
+use super::{release, shard_addresses};
 use crate::terminal::error::{Error, Result};
 use crate::terminal::output::{self, Progress};
 use crate::terminal::poll::Poll;
@@ -285,7 +285,10 @@ pub(crate) fn drop_member(primary: &Connection, name: &str) -> Result<()> {
     // A member cannot be dropped while commits wait for it. None waits for one that is left behind, which may be kept.
     let group = GroupView::read(primary)?;
     if !group.member(name).is_some_and(|member| member.is_left_behind) {
-        primary.execute("SELECT ha.node_set($1, 'nosync', 'on')", &[&name])?;
+        primary.execute(
+            &release::with_consent(primary, "ha.node_set", "$1, 'nosync', 'on'")?,
+            &[&name],
+        )?;
     }
     let mut poll = Poll::within(SYNC_SET_TIMEOUT);
     loop {

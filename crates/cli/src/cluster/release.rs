@@ -1,5 +1,9 @@
 //! The releases of the servers that the command works with.
 
+use std::sync::LazyLock;
+
+use nix::unistd::{Uid, User};
+use pg_ha_model::marker::OS_USER_SETTING;
 use pg_ha_model::too_old::VERSION_SETTING;
 use pg_ha_model::{Release, TooOld, require_node_release};
 
@@ -16,9 +20,25 @@ impl From<TooOld> for Error {
 
 /// Refuses a node whose library is too old, and lets a later one refuse this command. The catalog may be of any release.
 pub(crate) fn exchange_versions(connection: &Connection) -> Result<()> {
-    let sql = "SELECT node_name, extension_version, set_config($1, $2, false) FROM ha.status WHERE is_local";
+    let sql = "SELECT node_name, extension_version, set_config($1, $2, false), set_config($3, $4, false) \
+                 FROM ha.status WHERE is_local";
     let own = env!("CARGO_PKG_VERSION");
-    require_nodes(&connection.query(sql, &[&VERSION_SETTING, &own])?)
+    require_nodes(&connection.query(sql, &[&VERSION_SETTING, &own, &OS_USER_SETTING, &*OS_USER])?)
+}
+
+/// Who has run this command. Read it before root becomes the server's user.
+pub(crate) static OS_USER: LazyLock<String> = LazyLock::new(|| {
+    let own = || Some(User::from_uid(Uid::current()).ok()??.name);
+    let name = std::env::var("SUDO_USER").ok().or_else(own);
+    name.unwrap_or_default().escape_default().to_string()
+});
+
+/// A call of `ha.node_set` or `ha.rejoin` with its argument for consent, which the catalog of [`Release::PREVIOUS`] lacks.
+pub(crate) fn with_consent(connection: &Connection, function: &str, arguments: &str) -> Result<String> {
+    let sql = "SELECT ', ' || name || ' => true' FROM pg_proc, unnest(proargnames) name \
+                WHERE oid = to_regproc($1) AND name IN ('force', 'discard')";
+    let consent = connection.value(sql, &[&function])?.unwrap_or_default();
+    Ok(format!("SELECT {function}({arguments}{consent})"))
 }
 
 fn require_nodes(nodes: &Rows) -> Result<()> {

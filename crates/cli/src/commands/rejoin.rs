@@ -7,7 +7,7 @@ use pg_ha_model::report::Fault;
 use crate::cluster::connection::Connection;
 use crate::cluster::session::Session;
 use crate::cluster::sites::{GroupView, MemberStatus};
-use crate::cluster::{operations, watch};
+use crate::cluster::{operations, release, watch};
 use crate::terminal::error::{Error, Result};
 use crate::terminal::output::{self, Progress};
 
@@ -32,7 +32,9 @@ pub(crate) fn run(session: Session, node: Option<&str>, yes: bool) -> Result<()>
     };
     let group = GroupView::read_with_faults(&session.connection)?;
     // Until it hears the new primary, a member that was left behind sees itself like one that is only cut off.
+    let mut sql = "SELECT ha.rejoin($1)".to_owned();
     if !group.member(&name).is_some_and(works) {
+        sql = release::with_consent(&session.connection, "ha.rejoin", "$1")?;
         let listed = match lost_commits(&session.connection)? {
             0 => String::new(),
             count => format!(" ha.lost_commits lists {count} there."),
@@ -42,7 +44,7 @@ pub(crate) fn run(session: Session, node: Option<&str>, yes: bool) -> Result<()>
             yes,
         )?;
     }
-    match operations::request(&session.connection, "SELECT ha.rejoin($1)", Some(&name)) {
+    match operations::request(&session.connection, &sql, Some(&name)) {
         Ok(answer) => output::step(&answer),
         // Its server stops for the rewind.
         Err(error) if error.is_interruption() => {}
@@ -65,7 +67,7 @@ fn works(member: &MemberStatus) -> bool {
 
 /// The number of rows in `ha.lost_commits`.
 fn lost_commits(connection: &Connection) -> Result<u64> {
-    if !crate::cluster::release::stored_catalog_has(connection, "lost_commits")? {
+    if !release::stored_catalog_has(connection, "lost_commits")? {
         return Ok(0);
     }
     let count = connection.value("SELECT count(*) FROM ha.lost_commits", &[])?;

@@ -8,7 +8,7 @@ use pg_ha_model::Conninfo;
 use crate::cluster::certificates::CertificateKind;
 use crate::cluster::connection::{self, Connection};
 use crate::cluster::sites::GroupView;
-use crate::cluster::{citus, node, residency};
+use crate::cluster::{citus, node, release, residency};
 use crate::host::directory::{self, NewDirectory};
 use crate::host::raft_log;
 use crate::host::server::Server;
@@ -133,8 +133,8 @@ pub(crate) fn run(options: &StandbyOptions) -> Result<()> {
     }
     if options.reporting {
         common.step("make it a reporting standby", || {
-            let sql = "SELECT ha.node_set($1, 'reporting', 'on')";
-            source.connection().execute(sql, &[&common.name])
+            let sql = release::with_consent(source.connection(), "ha.node_set", "$1, 'reporting', 'on'")?;
+            source.connection().execute(&sql, &[&common.name])
         })?;
     }
     checksums::match_primary(&local, source.connection())?;

@@ -17,6 +17,7 @@ use super::record::Record;
 use super::volume::Volume;
 use super::{access, certificate, monitor, notices, registration, sites};
 use crate::cluster::connection::Connection;
+use crate::cluster::release;
 use crate::cluster::session::Session;
 use crate::host::directory;
 use crate::host::server::Server;
@@ -195,7 +196,7 @@ fn set_region(member: &Member, record: &Record) -> Result<()> {
     let sql = "SELECT FROM ha.nodes WHERE node_name = $1 AND region IS NOT DISTINCT FROM $2";
     if !primary.exists(sql, &[&member.name, &member.region])? {
         primary.execute(
-            "SELECT ha.node_set($1, 'region', $2)",
+            &release::with_consent(&primary, "ha.node_set", "$1, 'region', $2")?,
             &[&member.name, &member.region],
         )?;
         log("the node's region was changed");

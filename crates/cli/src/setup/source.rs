@@ -17,7 +17,7 @@ use crate::cluster::connection::{self, Connection};
 use crate::cluster::node::{self, Node};
 use crate::cluster::session::Session;
 use crate::cluster::sites::{GroupView, SiteMode};
-use crate::cluster::{access, shard, superuser};
+use crate::cluster::{access, release, shard, superuser};
 use crate::host::settings::{self, Settings};
 use crate::host::{directory, hba, machine, password};
 use crate::terminal::error::{Cause, Error, Result};
@@ -240,7 +240,8 @@ impl Source {
             local
                 .options
                 .step(&format!("readmit \"{name}\" to its group"), || {
-                    self.connection().execute("SELECT ha.rejoin($1)", &[name])
+                    let sql = release::with_consent(self.connection(), "ha.rejoin", "$1")?;
+                    self.connection().execute(&sql, &[name])
                 })?;
         }
         Ok(())

@@ -220,7 +220,7 @@ impl MemberLoop {
             let founder = state.members.get(&state.founder.node);
             let rejection = self.left_behind(format!(
                 "member \"{0}\" was detached from the group when \"{1}\" was promoted by force; see its \
-                 ha.lost_commits, and then readmit it with SELECT ha.rejoin('{0}')",
+                 ha.lost_commits, and then readmit it with SELECT ha.rejoin('{0}', discard => true)",
                 left.name,
                 founder.map_or("another member", |founder| &founder.name)
             ));

@@ -2,7 +2,7 @@
 //! fetches what the members within reach have. Under `failover_scope = region` the others stay members.
 //! `ha.explain_promotion` is its dry run.
 
-use pg_ha_consensus::force;
+use pg_ha_consensus::{CommandError, force};
 use pg_ha_model::group::{GroupState, Member, MemberKind, WalEnd};
 use pg_ha_model::{Epoch, NodeId, Timeline};
 
@@ -35,7 +35,7 @@ impl NewGeneration {
         }
         let reason = "promoted by force, without a quorum";
         let state = force(&state, local.id().node, local.view().server.end, reason)
-            .map_err(|error| refused("cannot promote this member").detail(format!("{error}.")))?;
+            .map_err(|error| cannot_force(&error))?;
         Ok(NewGeneration { state, outcome })
     }
 
@@ -111,6 +111,16 @@ pub(super) fn is_about_primary(refusal: Refusal) -> bool {
     )
 }
 
+/// The log refuses to start a generation with a history that a restore has abandoned.
+fn cannot_force(error: &CommandError) -> RequestError {
+    refused("cannot promote this member")
+        .detail(sentence(&error.to_string()))
+        .hint(
+            "Start the member on which the group is being restored. If it is lost for good, run \"pg_ha restore --group \
+             --force\" on another member with data.",
+        )
+}
+
 /// Why this member cannot be promoted by force now.
 fn obstacles(local: &MemberLoop, is_forcing: bool) -> Result<Vec<RequestError>, RequestError> {
     let (state, view) = (local.state().ok_or_else(no_member)?, local.view());
@@ -120,6 +130,8 @@ fn obstacles(local: &MemberLoop, is_forcing: bool) -> Result<Vec<RequestError>, 
             .hint("Call ha.promote() on a member with data.")
     } else if is_forcing {
         takeover_error(Refusal::Objects(view.me, Objection::Rival(view.me)), state)
+    } else if let Err(error) = force(state, view.me, view.server.end, "") {
+        cannot_force(&error)
     } else if view.takes_over_by_region() {
         let mut refusals = local.rules().takeover_plan().refusals;
         // A site that waits is released first, and only then knows whether it has a primary.

@@ -18,6 +18,7 @@ use crate::restart::{self, Limits, can_spare};
 use crate::returning::readmit_command;
 use crate::start_delay;
 use crate::strictness::{self, Strictness};
+use crate::switchover::{SLOT_COPIES_TIMEOUT, SwitchoverStart, successors, switchover_start};
 
 fn find(name: &str, state: &GroupState) -> Result<NodeId, RequestError> {
     let found = state.members.values().find(|member| member.name == name);
@@ -234,6 +235,29 @@ pub fn switchover(state: &GroupState, target: Option<&str>) -> Result<Plan, Requ
             },
         )),
     }
+}
+
+/// What [`switchover`] would come to now: the member that would take over, or why none would.
+pub fn explain_switchover(member: &MemberLoop, target: Option<&str>) -> Result<String, String> {
+    let say = |error: RequestError| format!("{} {}", sentence(&error.message), error.detail);
+    let (state, view) = (member.state().ok_or_else(|| say(no_member()))?, member.view());
+    let planned = switchover(state, target).map_err(say)?;
+    let target = target.and_then(|name| find(name, state).ok());
+    if let SwitchoverStart::NoTarget(why) | SwitchoverStart::NoSlotCopies(why) =
+        switchover_start(view, target, SLOT_COPIES_TIMEOUT)
+    {
+        return Err(sentence(&why));
+    }
+    if let Plan::Propose(command, _) = planned {
+        pg_ha_consensus::apply(&mut state.clone(), &command).map_err(|error| sentence(&error.to_string()))?;
+    }
+    let best = view
+        .failover_view()
+        .and_then(|failover| successors(&failover, target).first().copied());
+    let chosen = target.or(best).and_then(|node| state.members.get(&node));
+    chosen
+        .map(|member| member.name.clone())
+        .ok_or_else(|| "No standby can take over.".to_owned())
 }
 
 /// Schedules a switchover.

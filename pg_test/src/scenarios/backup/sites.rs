@@ -71,7 +71,7 @@ fn archive(stage: &Stage) -> Result<()> {
 
     sites.heal();
     old.eventually("SELECT count(*) > 0 FROM ha.lost_commits", "t")?;
-    old.exec("SELECT ha.rejoin()")?;
+    old.exec("SELECT ha.rejoin(discard => true)")?;
     sites.wait_steady()?;
     archive_row(new)?;
     test.expect("SELECT last_error IS NULL, gaps FROM ha.status_archive", "t | 0")?;

@@ -225,7 +225,10 @@ fn dropped_primary(stage: &Stage) -> Result<()> {
 }
 
 pub(super) fn drop_member(primary: &Node, member: &Node) -> Result<()> {
-    primary.exec(&format!("SELECT ha.node_set('{}', 'nosync', 'on')", member.name))?;
+    primary.exec(&format!(
+        "SELECT ha.node_set('{}', 'nosync', 'on', force => true)",
+        member.name
+    ))?;
     wait::until(&format!("{} is dropped", member.name), TIMEOUT, || {
         let dropping = format!("SELECT ha.node_drop('{}')", member.name);
         primary.exec(&dropping).map(Probe::Ready)

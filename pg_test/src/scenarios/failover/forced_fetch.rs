@@ -43,6 +43,6 @@ fn run(stage: &Stage) -> Result<()> {
         "the dry run has said: {plan}"
     );
     behind.exec("INSERT INTO acknowledged VALUES (101)")?;
-    behind.exec("SELECT ha.rejoin('n3')")?;
+    behind.exec("SELECT ha.rejoin('n3', discard => true)")?;
     ahead.eventually(count, "101")
 }

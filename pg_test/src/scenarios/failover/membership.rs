@@ -264,9 +264,12 @@ fn forced(stage: &Stage) -> Result<()> {
     }
 
     ensure!(rejection_text(two, "SELECT ha.rejoin('n9')")?.contains("\"n1\", \"n3\""));
-    let answer = two.text("SELECT ha.rejoin('n1')")?;
+    // It needs no consent once it has found that it has nothing to lose.
+    let answer = wait::until("n1 is readmitted", TIMEOUT, || {
+        two.text("SELECT ha.rejoin('n1')").map(Probe::Ready)
+    })?;
     ensure!(answer.contains("generation 2"), "the answer was {answer}");
-    let answer = three.text("SELECT ha.rejoin()")?;
+    let answer = three.text("SELECT ha.rejoin(discard => true)")?;
     ensure!(answer.contains("generation 2"), "the answer was {answer}");
     group::wait_complete(&cluster)?;
     for node in &cluster.nodes {
@@ -304,7 +307,7 @@ fn forced_primary(stage: &Stage) -> Result<()> {
     })?;
     two.start()?;
     wait_stale_generation(two)?;
-    one.text("SELECT ha.rejoin('n2')")?;
+    one.text("SELECT ha.rejoin('n2', discard => true)")?;
     group::wait_complete(&cluster)?;
     wait::until("n2 has the same rows", TIMEOUT, || {
         let seen = two.text(SUM)?;
@@ -349,8 +352,8 @@ fn forced_stale_log(stage: &Stage) -> Result<()> {
                 AND hint LIKE '%ha.lost_commits%'"
         )
     };
-    one.eventually(&advice("n2"), "SELECT ha.rejoin()")?;
-    two.eventually(&advice("n1"), "SELECT ha.rejoin('n1')")?;
+    one.eventually(&advice("n2"), "SELECT ha.rejoin(discard => true)")?;
+    two.eventually(&advice("n1"), "SELECT ha.rejoin('n1', discard => true)")?;
     two.exec(&two.text(&advice("n1"))?)?;
     two.eventually("SELECT state FROM ha.status WHERE node_name = 'n1'", "streaming")
 }

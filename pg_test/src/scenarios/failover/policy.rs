@@ -32,16 +32,18 @@ fn run(stage: &Stage) -> Result<()> {
 fn set(fault_run: &FaultRun<'_>, options: &[(&str, &str)]) -> Result<()> {
     let mut session = fault_run.primary()?.session()?;
     for (option, value) in options {
-        session.exec(&format!("SELECT ha.config_set('{option}', '{value}')"))?;
+        session.exec(&format!(
+            "SELECT ha.config_set('{option}', '{value}', force => true)"
+        ))?;
     }
     Ok(())
 }
 
 /// Sets an option of a member.
 fn tag(fault_run: &FaultRun<'_>, node: &str, option: &str, value: &str) -> Result<()> {
-    fault_run
-        .primary()?
-        .exec(&format!("SELECT ha.node_set('{node}', '{option}', '{value}')"))
+    fault_run.primary()?.exec(&format!(
+        "SELECT ha.node_set('{node}', '{option}', '{value}', force => true)"
+    ))
 }
 
 /// Waits until `synchronous_standby_names` has this value, with members given by their numbers.

@@ -47,7 +47,7 @@ fn run(stage: &Stage) -> Result<()> {
     new.exec("SELECT ha.node_drop('n2')")?;
     new.rejects("SELECT ha.rejoin('n2')", &["42704"], &["not a member"])?;
     std::thread::scope(|scope| {
-        let rejoin = scope.spawn(|| new.exec("SELECT ha.rejoin('n1')"));
+        let rejoin = scope.spawn(|| new.exec("SELECT ha.rejoin('n1', discard => true)"));
         let watched = watch_rejoin(old[0], &cluster.database);
         rejoin
             .join()

@@ -1,9 +1,11 @@
 //! `pg_ha switchover --dry-run` and `pg_ha promote --dry-run`: what the change would do, and what stands in its way.
 //!
-//! They only read. The server decides again when the change is requested.
+//! They only read. The server decides, with the function that it also asks when the change is requested.
 
 mod forced;
 mod planned;
+
+use std::io::IsTerminal;
 
 use pg_ha_model::marker;
 
@@ -11,7 +13,7 @@ use crate::cluster::connection::Connection;
 use crate::cluster::session::Session;
 use crate::cluster::sites::{GroupView, MemberStatus};
 use crate::terminal::error::{Error, Result};
-use crate::terminal::output::printable;
+use crate::terminal::output::{self, printable};
 use crate::terminal::report::{Mark, Report};
 
 /// What a change of primary would do.
@@ -99,12 +101,36 @@ fn member<'a>(group: &'a GroupView, name: &str) -> Result<&'a MemberStatus> {
         .ok_or_else(|| Error::new(format!("node \"{name}\" is not a member of the group")))
 }
 
-/// Refuses a switchover to a standby that would be a bad primary. One that cannot be judged is the group's to refuse.
-pub(crate) fn require_fit(session: &Session, target: &str) -> Result<()> {
-    let judge = || {
+/// Does what the dry run of a planned change of primary says: it refuses a `target` that would be a bad primary, and names
+/// the unlogged tables. What cannot be judged is the group's to refuse.
+pub(crate) fn check(session: &Session, target: Option<&str>, yes: bool) -> Result<()> {
+    let find = || {
         let group = GroupView::read_with_faults(&session.connection).ok()?;
-        let primary = session.move_to(session.node(&group.primary()?.name).ok()?).ok()?;
-        let all = candidates(&primary.connection).ok()?;
+        let is_concerned =
+            target.is_none_or(|name| group.member(name).is_some_and(|it| it.role != "primary"));
+        let name = &group
+            .primary()
+            .filter(|primary| is_concerned && primary.takes_writes())?
+            .name;
+        Some((session.move_to(session.node(name).ok()?).ok()?, group))
+    };
+    let Some((primary, group)) = find() else {
+        return Ok(());
+    };
+    target.map_or(Ok(()), |target| require_fit(&primary.connection, &group, target))?;
+    if let Ok(Some(tables)) = planned::unlogged_tables(&primary.connection) {
+        let loss = printable(&format!("Unlogged tables: {tables}"));
+        if !yes && std::io::stdin().is_terminal() {
+            return output::confirm(&loss, false);
+        }
+        output::step(&loss);
+    }
+    Ok(())
+}
+
+fn require_fit(primary: &Connection, group: &GroupView, target: &str) -> Result<()> {
+    let judge = || {
+        let all = candidates(primary).ok()?;
         planned::unfitness(group.member(target)?, all.iter().find(|row| row.name == target)?)
     };
     judge().map_or(Ok(()), |why| {

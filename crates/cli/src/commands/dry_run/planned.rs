@@ -3,10 +3,12 @@
 use pg_ha_failover::candidate::{AFTER_ANY_CHANGE, AFTER_FAILOVER, WITHOUT_SLOTS};
 use pg_ha_model::marker;
 use pg_ha_model::report::Fault;
+use pg_ha_model::sql::UNLOGGED_TABLES;
 use serde_json::Value;
 
 use super::{Candidate, Plan, candidates, member};
 use crate::cluster::connection::Connection;
+use crate::cluster::release;
 use crate::cluster::session::Session;
 use crate::cluster::sites::{self, GroupView, MemberStatus};
 use crate::terminal::error::Result;
@@ -47,14 +49,29 @@ pub(super) fn plan(session: Session, target: Option<&str>) -> Result<Plan> {
         regions: sites::regions(connection)?,
         missing_slots: missing.collect(),
     };
-    let target = target.map(|name| member(&facts.group, name)).transpose()?;
+    let named = target.map(|name| member(&facts.group, name)).transpose()?;
+    let decision = has_primary
+        .then(|| decision(connection, target))
+        .transpose()?
+        .flatten();
+    let target = named.or_else(|| facts.group.member(&decision.as_ref()?.0));
     let mut plan = facts.plan(target);
+    // The real run asks the same function of the server, and refuses an unfit standby only if that is named.
+    if let Some((_, obstacle)) = decision {
+        let unfit = named.and_then(|named| unfitness(named, &facts.candidate(named)));
+        if obstacle.is_empty() && unfit.is_none() {
+            plan.effects
+                .extend(plan.obstacles.drain(..).map(|doubt| ("Warning", doubt)));
+        } else if plan.obstacles.is_empty() {
+            plan.obstacles.push(obstacle);
+        }
+    }
     if has_primary && !plan.steps.is_empty() {
         plan.effects.extend(open_transactions(connection)?);
         if let Some(unlogged) = unlogged_tables(connection)? {
             plan.effects
                 .retain(|effect| *effect != ("Loss", NO_LOSS.to_owned()));
-            plan.effects.push(unlogged);
+            plan.effects.push(("Unlogged tables", unlogged));
         }
         if let Some(target) = target.or_else(|| facts.best()) {
             plan.effects.extend(differences(connection, &target.name)?);
@@ -278,10 +295,8 @@ fn open_transactions(primary: &Connection) -> Result<Option<(&'static str, Strin
     Ok(primary.value(sql, &[])?.map(|text| ("Transactions", text)))
 }
 
-fn unlogged_tables(primary: &Connection) -> Result<Option<(&'static str, String)>> {
-    let sql = "SELECT format('%s in database \"%s\" would be empty afterwards.', count(*), current_database()) \
-                 FROM pg_class WHERE relpersistence = 'u' AND relkind = 'r' AND relnamespace::regnamespace::text <> 'ha' \
-               HAVING count(*) > 0";
+/// The unlogged tables with rows, in sentences.
+pub(super) fn unlogged_tables(primary: &Connection) -> Result<Option<String>> {
     let mut found = Vec::new();
     let databases = primary.query(
         "SELECT datname FROM pg_database WHERE datallowconn ORDER BY 1",
@@ -290,10 +305,23 @@ fn unlogged_tables(primary: &Connection) -> Result<Option<(&'static str, String)
     for database in databases.iter() {
         // This role may not be admitted to every one.
         if let Ok(connection) = primary.in_database(database.text("datname")) {
-            found.extend(connection.value(sql, &[])?);
+            found.extend(connection.value(UNLOGGED_TABLES, &[])?);
         }
     }
-    Ok((!found.is_empty()).then(|| ("Unlogged tables", found.join(" "))))
+    Ok((!found.is_empty()).then(|| found.join(" ")))
+}
+
+/// The server's own decision on a switchover: the successor, or the obstacle. None in the catalog of
+/// [`Release::PREVIOUS`](pg_ha_model::Release::PREVIOUS).
+fn decision(primary: &Connection, target: Option<&str>) -> Result<Option<(String, String)>> {
+    if !release::stored_catalog_has(primary, "explain_switchover")? {
+        return Ok(None);
+    }
+    let rows = primary.query("SELECT * FROM ha.explain_switchover($1)", &[&target])?;
+    let mut rows = rows.iter();
+    Ok(rows
+        .next()
+        .map(|row| (row.text("successor").to_owned(), row.text("obstacle").to_owned())))
 }
 
 #[cfg(test)]

@@ -152,7 +152,7 @@ fn register_standbys(journal: &Journal, primary: &Connection) -> Result<()> {
         primary,
         &format!("SELECT WHERE jsonb_array_length(ha.router_topology() -> 'members') = {count}"),
     )?;
-    let sql = "SELECT ha.node_set(node_name, key, value) \
+    let sql = "SELECT ha.node_set(node_name, key, value, force => true) \
                  FROM ha.node_catalog, jsonb_each_text(options || jsonb_build_object('priority', priority)) \
                 WHERE kind <> 'former'";
     primary.execute(sql, &[])

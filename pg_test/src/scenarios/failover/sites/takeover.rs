@@ -259,7 +259,14 @@ fn takeover(stage: &Stage) -> Result<()> {
     wait::holds("the last member keeps its rows", Duration::from_secs(3), || {
         old.expect("SELECT count(*) FROM acknowledged WHERE id < 0", "6006")
     })?;
-    new.exec("SELECT ha.rejoin('e1')")?;
+    for node in [new, old] {
+        node.rejects(
+            "SELECT ha.rejoin('e1')",
+            &["55000"],
+            &["It has commits", "discard => true"],
+        )?;
+    }
+    new.exec("SELECT ha.rejoin('e1', discard => true)")?;
     sites.wait_steady()?;
     old.eventually("SELECT id FROM acknowledged WHERE id < 0", "-1")?;
     // The new primary has used the same ids, so they would select other rows.
@@ -399,7 +406,7 @@ fn two_operators(stage: &Stage) -> Result<()> {
     // The restart waits for a session that is slow to send the answer.
     let pause = points.pause("rejoin_answered")?;
     std::thread::scope(|scope| {
-        let call = scope.spawn(|| keeper.exec("SELECT ha.rejoin()"));
+        let call = scope.spawn(|| keeper.exec("SELECT ha.rejoin(discard => true)"));
         pause.wait_reached()?;
         wait::let_run(Duration::from_millis(1500))?;
         pause.release();
@@ -481,7 +488,7 @@ fn without_regions(stage: &Stage) -> Result<()> {
         &["55000"],
         &["left member \"n1\" behind"],
     )?;
-    old.exec("SELECT ha.rejoin()")?;
+    old.exec("SELECT ha.rejoin(discard => true)")?;
     group::wait_streaming(&cluster, &["async"])?;
     old.eventually("SELECT count(*) FROM acknowledged", "0")
 }
@@ -541,7 +548,7 @@ fn forced_under_strict(stage: &Stage) -> Result<()> {
     new.eventually("SHOW transaction_read_only", "on")?;
 
     old.start()?;
-    new.exec("SELECT ha.rejoin('n1')")?;
+    new.exec("SELECT ha.rejoin('n1', discard => true)")?;
     group::wait_complete(&cluster)?;
     new.eventually("SHOW transaction_read_only", "off")?;
     new.exec(&insert(-4))?;
