@@ -147,6 +147,13 @@ COMMENT ON FUNCTION ha.explain_switchover(name) IS
 REVOKE ALL ON FUNCTION ha.explain_switchover(name) FROM PUBLIC;
 GRANT EXECUTE ON FUNCTION ha.explain_switchover(name) TO pg_monitor;
 
+CREATE FUNCTION ha.router_stalls() RETURNS jsonb
+    LANGUAGE c VOLATILE PARALLEL RESTRICTED SET search_path = pg_catalog, pg_temp
+    AS 'MODULE_PATHNAME', 'router_stalls_wrapper';
+COMMENT ON FUNCTION ha.router_stalls() IS 'internal: the pools whose clients wait, as routers have told this primary';
+REVOKE ALL ON FUNCTION ha.router_stalls() FROM PUBLIC;
+GRANT EXECUTE ON FUNCTION ha.router_stalls() TO pg_monitor;
+
 CREATE FUNCTION ha.backup_start_full() RETURNS bigint
     LANGUAGE c VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp
     AS 'MODULE_PATHNAME', 'backup_start_full_wrapper';

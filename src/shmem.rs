@@ -21,6 +21,7 @@ pub(crate) mod scrub;
 pub(crate) mod seen_history;
 pub(crate) mod shard;
 pub(crate) mod shared_listeners;
+pub(crate) mod stalls;
 pub(crate) mod standalone_routers;
 pub(crate) mod streams;
 pub(crate) mod subscription;

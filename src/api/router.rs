@@ -20,6 +20,11 @@ fn router_clients() -> Json {
 }
 
 #[pg_extern(sql = false)]
+fn router_stalls() -> Json {
+    Json(serde_json::json!(crate::shmem::stalls::all()))
+}
+
+#[pg_extern(sql = false)]
 fn router_topology() -> Json {
     Json(or_raise(reports::topology()))
 }

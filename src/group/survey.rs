@@ -10,7 +10,7 @@ use serde::Deserialize;
 use super::sharded;
 use crate::pg::slot::holders;
 use crate::shmem::layout::{Database, NodeView, Subscription};
-use crate::shmem::{self, databases, survey};
+use crate::shmem::{self, databases, stalls, survey};
 
 /// The streams that are listed of one group, and of all. The survey must fit into a packet.
 const MAX_STREAMS: usize = 24;
@@ -18,6 +18,9 @@ const MAX_STREAMS_OF_ALL: usize = 48;
 const MAX_TABLES: usize = 3;
 const MAX_GROUPS: usize = 32;
 const MAX_FINDINGS: usize = 16;
+const MAX_STALLS: usize = 4;
+/// A pool is a finding after a client has waited for so many seconds.
+const STALL_SECONDS: u64 = 10;
 
 /// Takes the survey. This server is a primary.
 pub(crate) fn take(group: &str, primary: &str) -> Survey {
@@ -36,6 +39,7 @@ pub(crate) fn take(group: &str, primary: &str) -> Survey {
         .chain(of_idle_slots(&groups));
     let findings = (of_streams.take(MAX_FINDINGS))
         .chain(of_shards(group, primary))
+        .chain(of_stalls())
         .chain(of_backups.into_iter().flatten())
         .chain(doctor.into_iter().flat_map(|run| run.findings))
         .collect();
@@ -164,6 +168,23 @@ fn of_token(database: &Database, group: &str, primary: &str) -> Option<Finding> 
     let status = database.subscription_from(holder)?.status();
     let node = status.is_stopped().then(|| known_node(database, holder))??;
     Finding::of_token(node.group_name.as_str(), primary, status)
+}
+
+/// Any role can pose as a router. So a finding has only what this server knows of the session that has reported.
+fn of_stalls() -> impl Iterator<Item = Finding> {
+    let long = stalls::all()
+        .into_iter()
+        .filter(|it| it.stall.max_wait_us >= STALL_SECONDS * 1_000_000);
+    long.take(MAX_STALLS).map(|reported| {
+        let (role, database) = (reported.role_name, reported.database);
+        let place = reported.address.unwrap_or_else(|| "the primary's host".to_owned());
+        let found = format!(
+            "a router on {place} says that clients of role {role} in database {database} have waited for a backend for \
+             {STALL_SECONDS} s or more"
+        );
+        let advice = "Run pg_ha clients, which shows who holds the backends.";
+        Finding::new(Kind::ClientsWait, &format!("{role}@{database}"), found, advice)
+    })
 }
 
 /// The part of the shard worker's view of a group that matters here.

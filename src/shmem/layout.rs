@@ -47,6 +47,7 @@ pub(crate) struct Area {
     pub(crate) streams: super::streams::Streams,
     pub(super) watched: Guarded<[super::lag::Watched; super::lag::MAX_WATCHED]>,
     pub(crate) router: super::router::RouterState,
+    pub(super) stalls: super::stalls::Stalls,
     pub(crate) shard: super::shard::ShardState,
     pub(crate) scrub: super::scrub::ScrubState,
     pub(super) findings: Guarded<super::findings::Findings>,
@@ -548,6 +549,7 @@ impl Area {
     pub(crate) fn assign_locks(&self) {
         self.group.assign_lock(3);
         self.router.standalone.view.assign_lock(3);
+        self.stalls.0.assign_lock(3);
         self.slots.assign_lock(4);
         self.holds.assign_lock(5);
         self.streams.rule.assign_lock(6);

@@ -120,6 +120,14 @@ pub(crate) enum ClientCommand {
         #[command(flatten)]
         target: Target,
     },
+    /// Show the routers' clients that wait for a backend or hold one
+    Clients {
+        /// Print JSON
+        #[arg(long)]
+        json: bool,
+        #[command(flatten)]
+        target: Target,
+    },
     /// Show who was the group's primary when, and why
     History {
         /// Print JSON
@@ -334,6 +342,7 @@ impl ClientCommand {
             | RestorePoint { target, .. }
             | Doctor { target, .. }
             | Events { target, .. }
+            | Clients { target, .. }
             | History { target, .. }
             | Switchover { target, .. }
             | Promote { target, .. }

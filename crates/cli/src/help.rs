@@ -37,7 +37,10 @@ const SECTIONS: [(&str, &[&str]); 7] = [
         "Start and stop",
         &["start", "stop", "restart", "service", "router"],
     ),
-    ("Inspect", &["status", "doctor", "events", "history", "help"]),
+    (
+        "Inspect",
+        &["status", "doctor", "clients", "events", "history", "help"],
+    ),
     (
         "Operate a group",
         &[
@@ -80,6 +83,7 @@ const EXAMPLES: &[&str] = &[
     "pg_ha status",
     "pg_ha status --watch -d 'host=db1,db2,db3 user=postgres'",
     "pg_ha doctor --host db1.example.com",
+    "pg_ha clients",
     "pg_ha events --since yesterday",
     "pg_ha history",
     "pg_ha switchover n2 --dry-run",

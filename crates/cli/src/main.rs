@@ -169,6 +169,7 @@ fn run_client(command: &ClientCommand, parameters: &Conninfo) -> Result<bool> {
                 ask_any(parameters, |at| events::run(at, options))?;
             return Ok(is_complete);
         }
+        ClientCommand::Clients { json, .. } => return commands::clients::run(parameters, *json),
         ClientCommand::History { json, .. } => group::history(&session()?, *json)?,
         ClientCommand::Switchover {
             node,

@@ -89,6 +89,8 @@ pub enum Directive<'a> {
     Outcome(Question),
     /// The request behind this directive's Sync is a second attempt, and must meet the same data.
     Repeat,
+    /// Pass this [`Stall`](crate::statistics::Stall) on to the server's owner. It is JSON.
+    Stall(Vec<u8>),
 }
 
 /// A client's row of `pg_prepared_statements`.
@@ -144,6 +146,7 @@ impl<'a> Directive<'a> {
             Directive::Listen { added, removed } => write!(out, "listen :{added} :{removed}"),
             Directive::Drain => write!(out, "drain"),
             Directive::Repeat => write!(out, "repeat"),
+            Directive::Stall(json) => write!(out, "stall :{}", Escaped(json)),
             Directive::Outcome(Question { bookmark, pid }) => write!(out, "outcome {bookmark} {pid:x}"),
         }
     }
@@ -251,6 +254,7 @@ impl<'a> Directive<'a> {
             },
             "drain" => Directive::Drain,
             "repeat" => Directive::Repeat,
+            "stall" => Directive::Stall(unescape(words.next()?.strip_prefix(':')?)?),
             "outcome" => Directive::Outcome(Question {
                 bookmark: Bookmark::decode(words.next()?)?,
                 pid: number(words.next()?)?.try_into().ok()?,
@@ -321,6 +325,7 @@ mod tests {
             Directive::List(Vec::new()),
             Directive::Channels(""),
             Directive::Mark(u64::MAX),
+            Directive::Stall(br#"{"member": "n 1"}"#.to_vec()),
             Directive::Unmark {
                 mark: 7,
                 is_shared: true,

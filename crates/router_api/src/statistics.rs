@@ -96,6 +96,31 @@ pub struct ClientRow {
     pub backend_pid: Option<i32>,
     /// When it connected, in microseconds since 1970.
     pub connected_at_us: u64,
+    /// For how many microseconds it has waited, or else has been in its transaction.
+    pub busy_for_us: Option<u64>,
+}
+
+/// A pool whose clients wait for a backend, as its router reports it to the primary.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Stall {
+    /// A random number, which tells the routers apart.
+    pub router_id: u32,
+    /// The router's member. None for a standalone router.
+    pub member: Option<String>,
+    /// The clients that wait. 0 ends the stall.
+    pub waiting: u64,
+    /// How long the first of them has waited.
+    pub max_wait_us: u64,
+    /// Those that hold a backend and then those that wait, each with the oldest first, as far as there is room.
+    pub clients: Vec<ClientRow>,
+}
+
+impl Stall {
+    /// The most bytes of one as JSON.
+    pub const MAX_BYTES: usize = 8000;
+    /// A router reports a pool after a client has waited for so many microseconds, and then again at this interval.
+    pub const INTERVAL_US: u64 = 4_000_000;
 }
 
 /// The pools, and the figures of the router as a whole.

@@ -288,7 +288,7 @@ pub fn show(subject: Subject, snapshot: &Snapshot, config: &Config, out: &mut Ve
             out,
         ),
         Subject::Clients => put_table(
-            "type user database state addr #port #remote_pid tls application_name pinned #id",
+            "type user database state addr #port #remote_pid tls application_name pinned activity #activity_us #id",
             snapshot.clients.iter().map(|client| {
                 vec![
                     text("C"),
@@ -305,6 +305,8 @@ pub fn show(subject: Subject, snapshot: &Snapshot, config: &Config, out: &mut Ve
                     text(if client.ssl { "on" } else { "" }),
                     text(&client.application_name),
                     text(client.pinned.as_deref().unwrap_or_default()),
+                    text(&client.state),
+                    Number(client.busy_for_us.unwrap_or(0)),
                     Number(client.id),
                 ]
             }),

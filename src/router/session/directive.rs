@@ -12,6 +12,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 use pg_ha_router_api::directive::{CARRIER, Directive, TEXT_BETWEEN, TEXT_WITHIN};
+use pg_ha_router_api::statistics::Stall;
 use pgrx::{pg_guard, pg_sys};
 
 use super::{
@@ -19,6 +20,7 @@ use super::{
     second_attempt, sequences, settings, shared_listener, statements,
 };
 use crate::pg::{self, compat, server};
+use crate::shmem::stalls::{self, Reported};
 
 /// How long a standby waits for a client's own writes, before the read goes to the primary.
 const AWAIT_LIMIT: Duration = Duration::from_millis(100);
@@ -138,7 +140,33 @@ fn run(directive: Directive<'_>) {
         }
         Directive::Outcome(question) => outcome::answer(&question),
         Directive::Repeat => second_attempt::announce(),
+        Directive::Stall(_) if is_in_block() => {
+            refuse("a stall cannot be reported within a transaction block")
+        }
+        Directive::Stall(json) => note_stall(&json),
     }
+}
+
+fn note_stall(json: &[u8]) {
+    let stall = Some(json).filter(|json| json.len() <= Stall::MAX_BYTES);
+    let Some(stall) = stall.and_then(|json| serde_json::from_slice(json).ok()) else {
+        refuse("invalid report of a stall")
+    };
+    // SAFETY: the Parse message has started a transaction, and the function takes no argument.
+    let (role, address) = unsafe {
+        (
+            pg_sys::GetSessionUserId(),
+            pgrx::direct_function_call::<pgrx::Inet>(pg_sys::inet_client_addr, &[]),
+        )
+    };
+    let database = server::database_oid();
+    let reported = Reported {
+        database: server::database_name(database).unwrap_or_default(),
+        role_name: pg::session::session_user(),
+        address: address.map(|address| address.0),
+        stall,
+    };
+    stalls::note(role.to_u32(), database, &reported);
 }
 
 fn is_in_block() -> bool {

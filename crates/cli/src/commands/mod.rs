@@ -2,6 +2,7 @@
 
 pub(crate) mod allow;
 pub(crate) mod backup;
+pub(crate) mod clients;
 pub(crate) mod compare;
 pub(crate) mod config;
 pub(crate) mod database;

@@ -85,6 +85,8 @@ kinds! {
     TwoVoters = "two_voters",
     /// As the primary, the member could not continue all logical slots.
     LacksSlots = "lacks_slots",
+    /// A router says that clients wait for a backend. The subject is the pool's role and database.
+    ClientsWait = "clients_wait",
     /// A check of the primary's doctor has failed. The subject is the check's name.
     Doctor = "doctor",
     /// A finding of a primary that runs another release.
@@ -95,7 +97,10 @@ kinds! {
 impl Kind {
     /// Whether a finding of this kind can be the verdict's. The others are only listed.
     pub fn is_urgent(self) -> bool {
-        !matches!(self, Kind::TwoVoters | Kind::LacksSlots | Kind::Doctor)
+        !matches!(
+            self,
+            Kind::TwoVoters | Kind::LacksSlots | Kind::ClientsWait | Kind::Doctor
+        )
     }
 }
 

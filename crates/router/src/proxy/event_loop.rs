@@ -16,8 +16,8 @@ use super::context::{Cause, Context};
 use super::counts::ClientCounts;
 use super::login::{Login, Next};
 use super::mail::{ClientEvent, Eviction, MAILBOX, Mail};
-use super::opener;
 use super::peer::Address;
+use super::{opener, stalls};
 
 /// The interval at which timeouts are checked. Only a deferred `BEGIN` sets a timer of its own.
 const TICK: Duration = Duration::from_millis(200);
@@ -36,6 +36,8 @@ enum Slot {
 pub(super) struct EventLoop {
     context: Context,
     slots: Vec<Slot>,
+    /// The thread that reports stalled pools has a clone.
+    reporter: Arc<()>,
 }
 
 impl EventLoop {
@@ -43,6 +45,7 @@ impl EventLoop {
         EventLoop {
             context,
             slots: Vec::new(),
+            reporter: Arc::default(),
         }
     }
 
@@ -251,10 +254,18 @@ impl EventLoop {
         let now = self.context.now;
         self.context.avoided.retain(|avoided| now < avoided.until);
         if self.context.index == 0 {
-            self.context.with_state(|state| {
+            let is_stalled = self.context.with_state(|state| {
                 state.pools.maintain(now);
                 state.review_limits();
+                stalls::stalled(state, now).next().is_some()
             });
+            if is_stalled && Arc::strong_count(&self.reporter) == 1 {
+                let running = Arc::clone(&self.reporter);
+                self.context.shared.spawn(move |shared| {
+                    stalls::report(shared);
+                    drop(running);
+                });
+            }
         }
         self.serve_all(false);
         for buffer in [&mut self.context.to_client, &mut self.context.to_server] {

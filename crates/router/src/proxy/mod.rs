@@ -31,6 +31,7 @@ mod pool;
 mod server_tls;
 mod shared;
 mod shared_listener;
+mod stalls;
 mod standalone;
 mod statistics;
 

@@ -351,7 +351,7 @@ const PROXY_LAYERS: &[&str] = &[
     "connection certificate server_tls dial backlog peer cancel backend clear_password counts pool mail",
     "shared",
     // What runs on threads that may block.
-    "admission authority opener cancel_request directory other_group shared_listener statistics",
+    "admission authority opener cancel_request directory other_group shared_listener statistics stalls",
     // The two authorities.
     "agent standalone::fault standalone::identity standalone::state standalone::check_connection standalone::watch \
      standalone::login standalone",

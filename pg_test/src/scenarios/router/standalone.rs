@@ -12,6 +12,7 @@ mod losses;
 mod moves;
 mod restarts;
 mod shutdown;
+mod waiting;
 
 use std::process::{Child, Stdio};
 use std::sync::Arc;
@@ -97,6 +98,12 @@ Scenario::new(
         handshakes::scenario,
     )
     .needs(&[Need::Openssl])
+    .full_only(),
+    Scenario::new(
+        "router_standalone_waiting",
+        "clients wait behind a router, and neither the status nor pg_ha clients names the one that holds their backend",
+        waiting::culprit,
+    )
     .full_only(),
     Scenario::new(
         "router_standalone_harmless",

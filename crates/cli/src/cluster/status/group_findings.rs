@@ -59,7 +59,7 @@ fn texts(
             let found = format!("as the primary, {name} {}", row["last_error"].as_str()?);
             (found, of.advice.clone())
         }
-        Kind::Paused | Kind::TwoVoters => (of.found.clone(), of.advice.clone()),
+        Kind::Paused | Kind::TwoVoters | Kind::ClientsWait => (of.found.clone(), of.advice.clone()),
         _ => return None,
     })
 }

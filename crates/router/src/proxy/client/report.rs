@@ -88,6 +88,17 @@ pub(in crate::proxy) fn count(client: &Client, counts: &mut ClientCounts, with_r
         () => "active",
     }
     .to_owned();
+    let now = context.shared.now();
+    let in_transaction = || {
+        activity(client, now)
+            .oldest_transaction
+            .map(|time| time.as_micros() as u64)
+    };
+    row.busy_for_us = client
+        .state
+        .wait()
+        .map(|wait| now.saturating_sub(wait.since))
+        .or_else(in_transaction);
     if let Some(checkout) = client.state.checkout() {
         let node_name = context
             .topology
