@@ -30,6 +30,7 @@ pub mod commits;
 mod controller;
 pub mod damage;
 pub mod diverged_wal;
+pub mod drain;
 mod event;
 mod fence;
 pub mod force_promote;

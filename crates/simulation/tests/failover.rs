@@ -2,7 +2,7 @@
 //!
 //! `PG_HA_SEED=N` replays one history, `PG_HA_FAILOVERS=N` says how many there are, `PG_HA_PARTIAL_FAULTS=N` how many
 //! with a lasting fault, `PG_HA_TWO_SITES=N` how many on two sites, `PG_HA_TAKEOVERS=N` how many with a forced promotion,
-//! `PG_HA_SLOTS=N` how many with logical slots,
+//! `PG_HA_SLOTS=N` how many with logical slots, `PG_HA_DRAINS=N` how many with routers,
 //! `PG_HA_STEP_FAULTS=N` how many for each step of an operation, and `PG_HA_FIRST_SEED=N` where they begin. `PG_HA_BREAKAGE=Name` looks for one broken rule only, `PG_HA_BREAKAGES=N` in how many histories.
 #![expect(clippy::print_stdout, reason = "what was found, for people")]
 
@@ -12,7 +12,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 
 use pg_ha_simulation::failover::{
-    Breakage, Summary, gaps, partial, restarted_site, restore, run, sites, slots, steps, takeover, turns,
+    Breakage, Summary, drain, gaps, partial, restarted_site, restore, run, sites, slots, steps, takeover,
+    turns,
 };
 
 fn number(name: &str) -> Option<u64> {
@@ -122,6 +123,28 @@ fn slots_survive_or_are_reported_as_lost() {
         outcomes.len() < 50 || continued > 0 && lost > 0 && rejoined > 0 && fresher > 0,
         "the histories lack a kind of event"
     );
+}
+
+/// A switchover gives the routers' clients no error, and every drain ends. It would not without its expiry.
+#[test]
+fn drains_spare_the_clients_and_end() {
+    let outcomes = on_all_processors(seeds("PG_HA_DRAINS", 60), |seed| {
+        drain::run(seed, pg_ha_failover::drain::EXPIRY)
+    });
+    let mut waits = 0;
+    for (seed, outcome) in &outcomes {
+        waits += outcome
+            .as_ref()
+            .unwrap_or_else(|what| panic!("PG_HA_SEED={seed}: {what}"));
+    }
+    assert!(
+        outcomes.len() < 10 || waits > 0,
+        "no switchover has waited for a transaction"
+    );
+    let never_ends = |seed| {
+        drain::run(seed, pg_ha_model::Millis(u64::MAX)).is_err_and(|what| what.contains("has not ended"))
+    };
+    assert!((0..40).step_by(2).any(never_ends), "no history needs the expiry");
 }
 
 /// A takeover by force destroys no acknowledged commit, and the old site returns.

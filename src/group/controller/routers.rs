@@ -1,21 +1,14 @@
 //! The controller's work for the routers: it starts the local router's agent, describes the topology, and drains all
-//! members' routers before this server stops.
-//!
-//! A drain request is a random number in this member's status. Each member passes it to its router, and adds the number
-//! to its own status once that router has no transaction open here. A guest, the router of a group that has moved its
-//! clients to this one, reports to each member directly. Standalone routers report nothing: their backends here count
-//! their own transactions.
-//!
-//! The coordinator of a sharded cluster is a guest of each shard group. To fulfil a request from there, its primary
-//! announces a *hold*, and every member drains itself until the hold ends.
+//! members' routers before this server stops, by the protocol of [`pg_ha_failover::drain`].
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::atomic::Ordering::{AcqRel, Acquire};
 use std::time::{Duration, Instant};
 
+use pg_ha_failover::drain::{self, Drain, Holds, Progress};
 use pg_ha_failover::{PrimaryHealth, ServerRole};
 use pg_ha_model::group::{Entries, GroupState, Member, MemberKind, WalEnd};
-use pg_ha_model::{Conninfo, NodeId};
+use pg_ha_model::{Conninfo, Millis, NodeId};
 use pg_ha_router_api::message::SOCKET_FILE;
 use pg_ha_router_api::status::GroupStatus;
 use pg_ha_router_api::topology::{self, Guest, Moved, Role, Topology};
@@ -25,7 +18,7 @@ use super::listeners::Listeners;
 use super::log_throttle::log_once;
 use super::shards::Shards;
 use super::transport::packet::{MemberStatus, RouterReport};
-use super::{Controller, View, observe, standalone_routers};
+use super::{Controller, View, now, observe, standalone_routers};
 use crate::group::clients::{self, Clients};
 use crate::group::{address, sharded};
 use crate::guc;
@@ -39,11 +32,6 @@ use crate::shmem::{self, fence};
 
 /// Between two starts of the agent.
 const START_INTERVAL: Duration = Duration::from_secs(1);
-/// A drain request that is not repeated for this long is withdrawn.
-const DRAIN_EXPIRY: Duration = Duration::from_secs(1);
-/// A guest that is silent for this long is not waited for.
-const GUEST_EXPIRY: Duration = Duration::from_secs(2);
-const MAX_GUESTS: usize = 128;
 /// A member's share of reads, unless `ha.node_set` has changed it.
 const DEFAULT_WEIGHT: u32 = 100;
 
@@ -56,15 +44,11 @@ pub(super) struct Routers {
     started_at: Option<Instant>,
     /// Whether this controller has looked for a router that outlived a restart.
     looked_for_survivor: bool,
-    drain: Option<Drain>,
+    drain: Drain,
     /// What this member tells the others of its router.
     report: Option<RouterReport>,
-    /// The drain was requested for `ha.move_clients` or for a hold, and ends with it.
-    is_pausing: bool,
     shards: Shards,
     pub(super) listeners: Listeners,
-    /// Each guest's last report, and when it came.
-    guests: Vec<(Guest, Instant)>,
     /// The chosen and the confirmed primary, and the members' reports, when the agent was last woken.
     announced: ([Option<NodeId>; 2], Vec<StreamAndReport>),
     /// The last results of [`Routers::digests`].
@@ -76,36 +60,20 @@ pub(super) struct Routers {
     orphaned_at: Option<Instant>,
 }
 
-/// This member's request to all routers.
-struct Drain {
-    number: u64,
-    since: Instant,
-    repeated_at: Instant,
-    finished: bool,
-}
-
 impl Routers {
     /// Asks all routers to begin no more transactions on this server. Returns whether their open ones have ended, or
     /// the time for that is over. Call it in every iteration until the server stops.
     pub(super) fn drain(&mut self, view: &View) -> bool {
-        let now = Instant::now();
-        let drain = self.drain.get_or_insert_with(|| Drain {
-            number: random::number().max(1),
-            since: now,
-            repeated_at: now,
-            finished: false,
-        });
-        drain.repeated_at = now;
+        // First, since their backends count themselves and then read this.
         standalone_routers::set_draining(true);
-        let (number, waited) = (drain.number, now - drain.since);
-        if drain.finished {
-            return true;
-        }
-        let busy = self.busy(view, Some(number));
-        if !busy.is_empty() {
-            if waited < guc::switchover_drain_timeout() {
-                return false;
-            }
+        let timeout = Millis(guc::switchover_drain_timeout().as_millis() as u64);
+        let progress = self.drain.ask(
+            now(),
+            timeout,
+            &routers(view, self.report.as_ref()),
+            random::number,
+        );
+        if let Progress::TimedOut(busy) = &progress {
             let message = format!(
                 "transactions are still open after \"ha.switchover_drain_timeout\" on the routers of: {}",
                 busy.join(", ")
@@ -118,10 +86,7 @@ impl Routers {
                 serde_json::json!({}),
             );
         }
-        if let Some(drain) = &mut self.drain {
-            drain.finished = true;
-        }
-        true
+        progress != Progress::Waiting
     }
 
     /// Whether a switchover may close the fence, as far as the routers are concerned.
@@ -133,54 +98,15 @@ impl Routers {
         {
             self.drain(view)
         } else {
-            self.busy(view, None).is_empty()
+            self.drain.is_needless(&routers(view, self.report.as_ref()))
         }
-    }
-
-    /// The responsive members that have a router which has not fulfilled this request.
-    fn busy(&self, view: &View, request: Option<u64>) -> Vec<String> {
-        let Some(local) = &view.local else {
-            return Vec::new();
-        };
-        let members = local.state().into_iter().flat_map(|state| state.members.values());
-        let report = |member: &Member| {
-            if member.id == local.me {
-                self.report.as_ref()
-            } else {
-                view.peer_status
-                    .get(&member.id.node)
-                    .filter(|_| view.is_responsive(member.id.node))
-                    .and_then(|peer| peer.member_status.router.as_ref())
-            }
-        };
-        members
-            .filter(|member| {
-                report(member).is_some_and(|report| {
-                    report.port.is_some() && request.is_none_or(|number| !report.drained.contains(&number))
-                })
-            })
-            .map(|member| member.name.clone())
-            .chain(self.guests.iter().filter_map(|(guest, _)| {
-                let is_busy = request.is_none_or(|number| !guest.drained.contains(&number));
-                is_busy.then(|| guest.name.clone())
-            }))
-            .chain(standalone_routers::are_busy().then(|| "other hosts".to_owned()))
-            .collect()
     }
 
     pub(super) fn note_guest(&mut self, guest: Guest) {
         // Switchovers wait for guests, so a group that has no reason for any accepts none.
-        if !sharded::is_member() && clients::stored().arrived.is_none() {
-            return;
-        }
-        let guests = &mut self.guests;
-        let known = guests
-            .iter()
-            .position(|(known, _)| (&known.group, &known.name) == (&guest.group, &guest.name));
-        match known {
-            Some(index) => guests[index] = (guest, Instant::now()),
-            None if guests.len() < MAX_GUESTS => guests.push((guest, Instant::now())),
-            None => {}
+        if sharded::is_member() || clients::stored().arrived.is_some() {
+            self.drain
+                .note_guest(now(), guest.group, guest.name, guest.drained);
         }
     }
 
@@ -191,27 +117,26 @@ impl Routers {
         if !area.router.has_agent() {
             self.start_agent(area);
         }
-        self.guests.retain(|(_, at)| at.elapsed() < GUEST_EXPIRY);
         let is_handing_over = area.router.is_handing_over();
         if is_handing_over && self.drain(view) {
             area.router.advance(Handover::Draining, Handover::Drained);
         }
         self.shards.keep_worker();
         let own_hold = Some(area.shard.hold.load(Acquire)).filter(|number| *number != 0);
-        let hold = own_hold.or_else(|| peer_reports(view).find_map(|report| report.hold));
+        let hold = drain::hold(own_hold, peer_holds(view));
         let held = hold.filter(|_| self.drain(view));
-        if let Some(number) = held.filter(|_| peer_reports(view).all(|report| report.held == own_hold))
+        let own = Holds {
+            announced: own_hold,
+            held,
+        };
+        if let Some(number) = drain::complete_hold(own, peer_holds(view))
             && area.shard.held.swap(number, AcqRel) != number
         {
             area.shard.wake_worker();
         }
-        let is_pausing = is_handing_over || hold.is_some();
-        let has_resumed = std::mem::replace(&mut self.is_pausing, is_pausing) && !is_pausing;
-        if !is_stopping {
-            self.drain
-                .take_if(|drain| has_resumed || drain.repeated_at.elapsed() > DRAIN_EXPIRY);
-        }
-        standalone_routers::set_draining(self.drain.is_some());
+        self.drain
+            .settle(now(), is_handing_over || hold.is_some(), is_stopping);
+        standalone_routers::set_draining(self.drain.number().is_some());
         let [port, http_port] = area.router.ports();
         let moved = area.router.moved_databases().count();
         self.report = Some(RouterReport {
@@ -222,7 +147,7 @@ impl Routers {
                 && self.shards.is_ready(),
             moved: moved > 0,
             more_moved: moved.saturating_sub(1),
-            drain: self.drain.as_ref().map(|drain| drain.number),
+            drain: self.drain.number(),
             drain_ignores,
             drained: area.router.drained(),
             hold: own_hold,
@@ -262,7 +187,12 @@ impl Routers {
     fn digests(&self, view: &View, area: &Area) -> (u64, u64) {
         let (mut hasher, mut positions) = (DefaultHasher::new(), DefaultHasher::new());
         let applied = view.local.as_ref().map(|local| local.core.consensus().applied());
-        (applied, self.guests.len(), shmem::leases::left_in_all().is_some()).hash(&mut hasher);
+        (
+            applied,
+            self.drain.guests().len(),
+            shmem::leases::left_in_all().is_some(),
+        )
+            .hash(&mut hasher);
         let count = view.state().map_or(0, |state| state.members.len());
         area.group.read(|group| {
             for member in group.members.iter().take(count) {
@@ -296,13 +226,45 @@ impl Routers {
     }
 }
 
-/// The reports of the other members that respond.
-fn peer_reports(view: &View) -> impl Iterator<Item = &RouterReport> {
+/// What the other members that respond say about holds.
+fn peer_holds(view: &View) -> impl Iterator<Item = Holds> {
     let responsive = view
         .peer_status
         .iter()
         .filter(|(node, _)| view.is_responsive(**node));
-    responsive.filter_map(|(_, peer)| peer.member_status.router.as_ref())
+    let reports = responsive.filter_map(|(_, peer)| peer.member_status.router.as_ref());
+    reports.map(|report| Holds {
+        announced: report.hold,
+        held: report.held,
+    })
+}
+
+/// `own` is this member's report.
+fn routers<'a>(view: &'a View, own: Option<&'a RouterReport>) -> drain::Routers<'a> {
+    let Some(local) = &view.local else {
+        return drain::Routers {
+            of_members: Vec::new(),
+            are_standalone_busy: false,
+        };
+    };
+    let members = local.state().into_iter().flat_map(|state| state.members.values());
+    let of_members = members.filter_map(|member| {
+        let peer = view
+            .peer_status
+            .get(&member.id.node)
+            .filter(|_| view.is_responsive(member.id.node));
+        let report = if member.id == local.me {
+            own
+        } else {
+            peer?.member_status.router.as_ref()
+        };
+        let report = report.filter(|report| report.port.is_some())?;
+        Some((member.name.as_str(), report.drained.as_slice()))
+    });
+    drain::Routers {
+        of_members: of_members.collect(),
+        are_standalone_busy: standalone_routers::are_busy(),
+    }
 }
 
 /// For how long this member has heard from no majority. A majority is of no use to its router if only the others reach the
@@ -448,12 +410,7 @@ impl Controller {
                 .home_region()
                 .filter(|_| state.failover_scope() == pg_ha_model::group::FailoverScope::Region)
                 .map(str::to_owned),
-            guests: self
-                .routers
-                .guests
-                .iter()
-                .map(|(guest, _)| guest.group.clone())
-                .collect(),
+            guests: self.routers.drain.guests().cloned().collect(),
             ..group.topology
         };
         group.topology.assess_standbys();

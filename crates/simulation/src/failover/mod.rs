@@ -22,6 +22,7 @@
 mod breakage;
 mod check;
 mod disk;
+pub mod drain;
 mod faults;
 pub mod gaps;
 mod impairments;

@@ -128,6 +128,8 @@ pub(super) struct Node {
 
     /// It finds no lost commits in its WAL, whatever that has.
     pub(super) overlooks_lost_commits: bool,
+    /// Only the histories of [`super::drain`] have routers.
+    pub(super) routers_drained: bool,
     /// The voter's choice of a source.
     source: SourceWatch,
     /// The number of its server's restarts, and since when it has been shutting down for a planned one.
@@ -176,6 +178,7 @@ impl Node {
             report: None,
             impairment: None,
             overlooks_lost_commits: false,
+            routers_drained: true,
             source: SourceWatch::default(),
             run: 0,
             stopping_since: None,
@@ -526,7 +529,7 @@ impl Node {
             impairment,
             is_damaged,
             port_probes,
-            routers_drained: true,
+            routers_drained: self.routers_drained,
             // Members with and without an adaptive lease meet in one group.
             shortest_lease: self.clock(self.booted).is_multiple_of(2).then_some(Millis(700)),
         };

@@ -332,7 +332,7 @@ const DDL_LAYERS: &[(&str, &str)] = &[
 const FAILOVER_LAYERS: &[&str] = &[
     // Rules and values that know no view.
     "health state_table lease adaptive_lease start_delay retirement strictness sync_set clone_detection stream_owner \
-     recovery_commands profile scrub warming diverged_wal wal_space rejoin slots takeover::message stop::protocol message",
+     recovery_commands profile scrub drain warming diverged_wal wal_space rejoin slots takeover::message stop::protocol message",
     // Observations, and the view that holds them.
     "slots::bridge progress blocked_port announcements impairment event fence candidate view",
     // Questions about the view.
@@ -341,7 +341,7 @@ const FAILOVER_LAYERS: &[&str] = &[
     "slots::sync relay replay restore rejoin::nearby returning takeover stale_data renewal regions damage stop heartbeat primary leader",
     "controller",
     // The loop, and the requests that sessions make of it.
-    "packet queues member request::reply request::goal request::plan request::force request::pending request",
+    "packet queues member request::reply request::goal request::plan request::consent request::force request::pending request",
 ];
 
 /// The layers of the router's proxy from the bottom, each with its modules in order. `client` and `standalone` come after
