@@ -27,6 +27,7 @@ const TABLES: usize = 2000;
 const REPLAYED: usize = 2000;
 /// Changes a hundredth of the pages, each of which has 61 rows.
 const CHANGE: &str = "UPDATE pgbench_accounts SET abalance = abalance + 1 WHERE aid % 6100 = 0";
+const DAYS: usize = 6;
 const PEER: &str = "pgbackrest";
 const DRIVERS: [&str; 2] = [PEER, "directory"];
 
@@ -94,11 +95,13 @@ pub(super) fn run(site: &Site<'_>) -> Result<Section> {
         step.progress(&format!("round {round}, {driver}"));
         bench.with_repository(driver, || bench.back_up_and_restore(driver))
     })?;
+    step.progress("six days");
+    let days = bench.days(&site)?;
     step.progress("encryption");
     let encryption = bench.encryption(&site)?;
     step.done("");
     let row = |work, unit, samples| Row::new(work, unit, "pgBackRest", samples);
-    let rows = [
+    let mut rows = vec![
         row("Full backup", "s", backup),
         row("Restore", "s", restore),
         row("Restore of an empty database", "s", empty),
@@ -127,9 +130,12 @@ pub(super) fn run(site: &Site<'_>) -> Result<Section> {
         ),
         row("Bulk load, until its WAL is archived", "s", load),
     ];
+    rows.extend(days);
     let method = "pgbench scale 50 on a primary with one standby. Both drivers compress the backup with zstd at level 3 on one \
                   core. `directory` backs up the standby and pgBackRest the primary. A restore is `pg_ha restore`, or \
-                  pgBackRest's own and a start of the server, and ends when that accepts writes.";
+                  pgBackRest's own and a start of the server, and ends when that accepts writes. Each day changes \
+                  another 1% of the pages. *Blocks* are pgBackRest's incremental backups with `repo-bundle` and `repo-block`, \
+                  which need its version 2.46.";
     Ok(section(
         Page::Backup,
         "backup",
@@ -235,7 +241,7 @@ impl Bench<'_> {
         let (full_cpu, backup) = (self.cpu_of_backup()?, started.elapsed().as_secs_f64());
         let share = (cpu::server(self.primary)? - before) / backup * 100.0;
         let megabytes = self.last_megabytes()?;
-        let restore = self.restore(driver)?;
+        let restore = self.restore(driver, 1)?;
         self.sql(CHANGE)?;
         self.checkpoint()?;
         self.wait_for_archive()?;
@@ -248,7 +254,73 @@ impl Bench<'_> {
             next,
             full_cpu,
             next_cpu,
-            self.restore(driver)?,
+            self.restore(driver, 1)?,
+        ])
+    }
+
+    /// A backup by our driver, or by pgBackRest in blocks. Returns its megabytes and the machine's CPU seconds.
+    fn nightly(&self, driver: &str, kind: &str) -> Result<[f64; 2]> {
+        self.checkpoint()?;
+        self.wait_for_archive()?;
+        if driver != PEER {
+            let seconds = self.cpu_of_backup()?;
+            return Ok([self.last_megabytes()?, seconds]);
+        }
+        let (before, mut backup) = (cpu::machine()?, self.pgbackrest("backup"));
+        backup.args(
+            "--repo1-bundle --repo1-block --compress-type=zst --start-fast --no-expire-auto --type"
+                .split(' '),
+        );
+        backup
+            .arg(kind)
+            .arg(format!("--pg1-port={}", self.sql("SHOW port")?));
+        for (option, path) in [
+            ("path", &self.primary.paths.data),
+            ("socket-path", &self.primary.paths.socket_directory),
+        ] {
+            backup.arg(format!(
+                "--pg1-{option}={}",
+                self.site.user.inside(path).display()
+            ));
+        }
+        run_command(backup.args(["--no-archive-check", "--pg1-user=postgres"]))?;
+        let seconds = cpu::machine()? - before;
+        // Its own figure lacks the manifest.
+        let latest = self.site.directory.join(PEER).join("backup/pg_ha/latest/");
+        let size = devkit::process::trimmed_output(Command::new("du").arg("-sb").arg(latest))?;
+        let bytes: f64 = size.split_whitespace().next().unwrap_or_default().parse()?;
+        Ok([bytes / 1_048_576.0, seconds])
+    }
+
+    /// A full backup, and one on each of six days. None if pgBackRest has no blocks.
+    fn days(&self, site: &Site<'_>) -> Result<Vec<Row>> {
+        let help = devkit::process::trimmed_output(self.site.user.command(PEER).args(["help", "backup"]))?;
+        if !help.contains("--repo-block") {
+            return Ok(Vec::new());
+        }
+        let [first, cpu, all, restore, parallel] = site.alternate(DRIVERS, |driver, _| {
+            self.with_repository(driver, || {
+                self.nightly(driver, "full")?;
+                let mut nights = Vec::new();
+                let mut restores = [0.0; 2];
+                for day in 0..DAYS {
+                    self.sql(&CHANGE.replace("= 0", &format!("= {}", day * 1000)))?;
+                    nights.push(self.nightly(driver, "incr")?);
+                    if day == 0 {
+                        self.wait_for_archive()?;
+                        restores = [self.restore(driver, 1)?, self.restore(driver, 2)?];
+                    }
+                }
+                let all = nights.iter().map(|[megabytes, _]| megabytes).sum();
+                Ok([nights[0][0], nights[0][1], all, restores[0], restores[1]])
+            })
+        })?;
+        Ok(vec![
+            Row::new("Size of the first day's backup", "MB", "blocks", first),
+            Row::new("Its CPU", "s", "blocks", cpu),
+            Row::new("Its restore", "s", "blocks", restore),
+            Row::new("Its restore", "s", "blocks, two processes", parallel),
+            Row::new("Size of six days' backups", "MB", "blocks", all),
         ])
     }
 
@@ -291,17 +363,18 @@ impl Bench<'_> {
             self.sql("SELECT ha.backup_disable()")?;
         }
         let site = self.site.with_rounds(Rounds::exactly(3));
-        let [seconds] = site.alternate(DRIVERS, |driver, _| Ok([self.restore(driver)?]))?;
+        let [seconds] = site.alternate(DRIVERS, |driver, _| Ok([self.restore(driver, 1)?]))?;
         Ok(seconds)
     }
 
-    fn restore(&self, driver: &str) -> Result<f64> {
+    /// `processes` are pgBackRest's.
+    fn restore(&self, driver: &str, processes: usize) -> Result<f64> {
         let data = self.site.directory.join("restored");
         let _data = cleanup::guard(Resource::Directory(data.clone()));
         let _server = cleanup::guard(Resource::Server(data));
         let port = free_port(7810)?.to_string();
         if driver == PEER {
-            return timed(|| self.restore_with_pgbackrest(&port));
+            return timed(|| self.restore_with_pgbackrest(&port, processes));
         }
         let mut command = self.program("pg_ha");
         command.args(["restore", "--port", &port, "--from"]);
@@ -316,12 +389,19 @@ impl Bench<'_> {
         server::program(self.site.user, &self.site.prefix.bin.join(name), &[], &[])
     }
 
+    fn pgbackrest(&self, name: &str) -> Command {
+        let mut command = self.site.user.command(PEER);
+        command
+            .arg(name)
+            .args("--no-config --stanza=pg_ha --log-level-file=off".split(' '));
+        command.arg(format!("--repo1-path={}", self.inside(PEER).display()));
+        command
+    }
+
     /// Without any program of pg_ha's.
-    fn restore_with_pgbackrest(&self, port: &str) -> Result<()> {
-        let data = self.inside("restored");
-        let mut restore = self.site.user.command(PEER);
-        restore.args("restore --no-config --stanza=pg_ha --log-level-file=off --archive-mode=off".split(' '));
-        restore.arg(format!("--repo1-path={}", self.inside(PEER).display()));
+    fn restore_with_pgbackrest(&self, port: &str, processes: usize) -> Result<()> {
+        let (data, mut restore) = (self.inside("restored"), self.pgbackrest("restore"));
+        restore.args(["--archive-mode=off", &format!("--process-max={processes}")]);
         run_command(restore.arg(format!("--pg1-path={}", data.display())))?;
         let mut start = self.program("pg_ctl");
         let options = format!("-p {port} -c shared_preload_libraries= -c hot_standby=off");
