@@ -14,7 +14,6 @@ use pg_ha_config::access::{ENTRY, Rule, file};
 use pg_ha_durable as durable;
 use pg_ha_model::access::LINK_ROLE;
 use pg_ha_model::{Conninfo, raw_text};
-use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 
 use crate::node::entries;
 use crate::node::local::require_local_node;

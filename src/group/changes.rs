@@ -18,13 +18,11 @@ const AUTHOR: &str = "SELECT session_user::text, pg_catalog.host(pg_catalog.inet
 
 /// `deed` continues a sentence about the session's role.
 fn note(deed: &str, mut details: Value) {
-    let author = spi::read_one(AUTHOR, &[OS_USER_SETTING.into()], |row| {
-        Ok((
-            row.get::<String>(1)?,
-            row.maybe::<String>(2)?,
-            row.maybe::<String>(3)?,
-        ))
-    });
+    let author = spi::read_one(
+        AUTHOR,
+        &[OS_USER_SETTING.into()],
+        columns!(String, Option<String>, Option<String>),
+    );
     let (role, address, os_user) = author.ok().flatten().unwrap_or_default();
     let place = address.as_deref().unwrap_or("the Unix socket");
     let user = os_user.as_ref().map(|name| format!(", user \"{name}\""));

@@ -14,7 +14,6 @@ use pg_ha_config::scope;
 use pg_ha_model::group::Entries;
 use pg_ha_model::parameter::{self, Excluded};
 use pg_ha_model::{NodeId, auto_conf};
-use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 
 use self::check::ChangeCheck;
 use super::{membership, rejoin, restart};
@@ -68,7 +67,7 @@ pub(crate) fn validate_for_member(name: &str, value: &str) -> SqlResult<()> {
     match scope::objection_for_member(name) {
         Some(why) => {
             let message = format!("cannot set parameter \"{name}\" for one member");
-            Err(Report::new(Code::ERRCODE_CANT_CHANGE_RUNTIME_PARAM, message).detail(sentence(why)))
+            Err(report!(ERRCODE_CANT_CHANGE_RUNTIME_PARAM, message).detail(sentence(why)))
         }
         None => pg_parameter::validate(name, Some(value)),
     }

@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use pg_ha_failover::retirement::KEY;
 pub(crate) use pg_ha_model::report::UPGRADE as ADVICE;
-use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 
 use crate::node::entries;
 use crate::node::local::reject_in_recovery;

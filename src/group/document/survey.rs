@@ -11,7 +11,6 @@ use pg_ha_config::scope;
 use pg_ha_config::survey::{Definition, Own, Source, Survey};
 use pg_ha_model::auto_conf;
 use pg_ha_model::parameter::masked;
-use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -117,7 +116,7 @@ fn own_values() -> SqlResult<BTreeMap<String, (String, Source)>> {
 fn rule_places() -> SqlResult<Vec<(PathBuf, usize)>> {
     let sql = "SELECT pg_catalog.to_jsonb(r) ->> 'file_name', line_number \
                  FROM pg_catalog.pg_hba_file_rules() WITH ORDINALITY r WHERE line_number IS NOT NULL ORDER BY ordinality";
-    let rows = spi::read(sql, &[], |row| Ok((row.maybe::<String>(1)?, row.get::<i32>(2)?)))?;
+    let rows = spi::read(sql, &[], columns!(Option<String>, i32))?;
     let place = |(file, number): (Option<String>, i32)| {
         let path = file.map_or_else(access::path, |file| encoding::os_string(&file).into());
         (path, number.unsigned_abs() as usize)
@@ -193,7 +192,7 @@ fn prune_here(strays: &[Stray]) -> SqlResult<()> {
     if !resets.is_empty() && !latch::try_poll(LOCK_TIMEOUT, || parameters::write_own(&resets))? {
         let message =
             "could not reset a parameter, because ha.local_parameters lists it or the file stays locked";
-        return Err(Report::new(Code::ERRCODE_LOCK_NOT_AVAILABLE, message));
+        return Err(report!(ERRCODE_LOCK_NOT_AVAILABLE, message));
     }
     let places = if lines.is_empty() {
         Vec::new()
@@ -213,10 +212,7 @@ fn prune_here(strays: &[Stray]) -> SqlResult<()> {
             is_done.map_err(|error| Report::io(error).prefixed(&context))
         };
         if !latch::try_poll(LOCK_TIMEOUT, comment_out)? {
-            return Err(Report::new(
-                Code::ERRCODE_LOCK_NOT_AVAILABLE,
-                format!("{context}: it stays locked"),
-            ));
+            return Err(report!(ERRCODE_LOCK_NOT_AVAILABLE, "{context}: it stays locked"));
         }
     }
     restart::reload();
@@ -276,7 +272,7 @@ pub(crate) fn propose(member: &MemberInfo, proposal: Proposal) -> SqlResult<()> 
     let Some(Ok(Some((message, detail)))) = refusal else {
         return Ok(());
     };
-    let report = Report::new(Code::ERRCODE_INVALID_PARAMETER_VALUE, message);
+    let report = report!(ERRCODE_INVALID_PARAMETER_VALUE, message);
     let report = if detail.is_empty() {
         report
     } else {

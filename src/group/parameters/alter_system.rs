@@ -7,13 +7,12 @@ use std::time::Duration;
 use pg_ha_config::plan::Stray;
 use pg_ha_config::scope;
 use pg_ha_model::auto_conf;
-use pgrx::pg_sys::errcodes::PgSqlErrorCode as Code;
 
 use super::{ALTERED_PREFIX, Changes, auto_conf_text, get, local_names, store, write_own};
 use crate::group::document::survey;
 use crate::group::{changes, membership};
 use crate::node::entries;
-use crate::pg::error::{Report, SqlResult};
+use crate::pg::error::SqlResult;
 use crate::pg::{config, latch, server, subxact};
 use crate::shmem::mailbox::request;
 
@@ -47,9 +46,7 @@ fn share(name: &str, value: Option<&str>) -> SqlResult<()> {
                     "member \"{}\" keeps its own value of \"{name}\", if it has one",
                     member.name
                 );
-                Report::new(Code::ERRCODE_WARNING, message)
-                    .hint("See ha.doctor().")
-                    .warn();
+                report!(ERRCODE_WARNING, message).hint("See ha.doctor().").warn();
             }
         }
         return Ok(());
@@ -73,7 +70,7 @@ fn finish(name: &str, old: Option<String>) {
     }
     let verb = if new.is_some() { "set" } else { "reset" };
     let message = format!("parameter \"{name}\" was {verb} for all members of the group");
-    Report::new(Code::ERRCODE_SUCCESSFUL_COMPLETION, message)
+    report!(ERRCODE_SUCCESSFUL_COMPLETION, message)
         .detail("Results depend on it, so it must be the same after a failover.")
         .notice();
 }
