@@ -110,12 +110,12 @@ CREATE OR REPLACE FUNCTION ha.reinit(node_name name)
  SET search_path TO 'pg_catalog', 'pg_temp'
 AS '$libdir/pg_ha', $function$reinit_wrapper$function$;
 
-CREATE OR REPLACE FUNCTION ha.rejoin(node_name name DEFAULT NULL::name)
+CREATE OR REPLACE FUNCTION ha.rejoin(node_name name DEFAULT NULL::name, discard boolean DEFAULT false)
  RETURNS text
  LANGUAGE c
  SECURITY DEFINER
  SET search_path TO 'pg_catalog', 'pg_temp'
-AS '$libdir/pg_ha', $function$rejoin_wrapper$function$;
+AS '$libdir/pg_ha', $function$rejoin_with_consent_wrapper$function$;
 
 CREATE OR REPLACE FUNCTION ha.restart(node_name name DEFAULT NULL::name)
  RETURNS text

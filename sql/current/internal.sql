@@ -546,6 +546,14 @@ CREATE TABLE ha.exempt_tables (
     PRIMARY KEY (relation)
 );
 
+CREATE OR REPLACE FUNCTION ha.explain_switchover(target name, OUT successor name, OUT obstacle text)
+ RETURNS SETOF record
+ LANGUAGE c
+ PARALLEL RESTRICTED ROWS 1
+ SET search_path TO 'pg_catalog', 'pg_temp'
+AS '$libdir/pg_ha', $function$explain_switchover_wrapper$function$;
+GRANT EXECUTE ON FUNCTION ha.explain_switchover(name) TO pg_monitor;
+
 CREATE OR REPLACE FUNCTION ha.extension_is_local(extension name)
  RETURNS boolean
  LANGUAGE c
@@ -1474,6 +1482,14 @@ CREATE OR REPLACE FUNCTION ha.router_pools()
  PARALLEL RESTRICTED
 AS '$libdir/pg_ha', $function$router_pools_wrapper$function$;
 GRANT EXECUTE ON FUNCTION ha.router_pools() TO pg_monitor;
+
+CREATE OR REPLACE FUNCTION ha.router_stalls()
+ RETURNS jsonb
+ LANGUAGE c
+ PARALLEL RESTRICTED
+ SET search_path TO 'pg_catalog', 'pg_temp'
+AS '$libdir/pg_ha', $function$router_stalls_wrapper$function$;
+GRANT EXECUTE ON FUNCTION ha.router_stalls() TO pg_monitor;
 
 CREATE OR REPLACE FUNCTION ha.router_topology()
  RETURNS jsonb

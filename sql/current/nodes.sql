@@ -111,12 +111,12 @@ CREATE OR REPLACE FUNCTION ha.node_part(node_name name, force boolean DEFAULT fa
  SET search_path TO 'pg_catalog', 'pg_temp'
 AS '$libdir/pg_ha', $function$node_part_wrapper$function$;
 
-CREATE OR REPLACE FUNCTION ha.node_set(node_name name, option text, value text)
+CREATE OR REPLACE FUNCTION ha.node_set(node_name name, option text, value text, force boolean DEFAULT false)
  RETURNS void
  LANGUAGE c
  SECURITY DEFINER
  SET search_path TO 'pg_catalog', 'pg_temp'
-AS '$libdir/pg_ha', $function$node_set_wrapper$function$;
+AS '$libdir/pg_ha', $function$node_set_with_consent_wrapper$function$;
 
 CREATE VIEW ha.nodes AS
  SELECT node_catalog.node_id,
