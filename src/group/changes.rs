@@ -46,7 +46,11 @@ pub(crate) fn request(what: &str, node: Option<&str>) {
 fn note_value(key: &Key, values: [Option<&str>; 2]) {
     let [old, new] = values.map(|value| value.map(|value| key.shown(value)));
     let [from, to] = [&old, &new].map(|value| value.as_deref().unwrap_or("(not set)"));
-    let details = json!({"name": key.to_string(), "old": old, "new": new});
+    // All TOML that a document shows is JSON too, except a string in single quotes.
+    let plain =
+        |shown: &String| serde_json::from_str(shown).unwrap_or_else(|_| json!(shown.trim_matches('\'')));
+    let details =
+        json!({"name": key.to_string(), "old": old.as_ref().map(plain), "new": new.as_ref().map(plain)});
     note(&format!("changed {key} from {from} to {to}"), details);
 }
 
