@@ -11,7 +11,7 @@ use age::{DecryptError, Decryptor, EncryptError, Encryptor, pq, x25519};
 use age_core::format::{FileKey, Stanza};
 use fs_err as fs;
 
-use crate::error::{Context, Error, Result};
+use crate::error::{Cause, Context, Error, Result};
 
 /// Ends the name of an encrypted file.
 pub(crate) const SUFFIX: &str = ".age";
@@ -93,7 +93,7 @@ fn read(path: &str) -> Result<Vec<Identity>> {
 
 fn lacking(error: Error) -> Error {
     Error {
-        lacks_key: true,
+        cause: Cause::MissingKey,
         ..error
     }
 }
@@ -280,7 +280,10 @@ mod tests {
             Keys::new(Some("/absent".to_owned())),
             with(vec![pq::Identity::generate()]),
         ] {
-            assert!(keys.open(&path).is_err_and(|error| error.lacks_key));
+            assert!(
+                keys.open(&path)
+                    .is_err_and(|error| error.cause == Cause::MissingKey)
+            );
         }
         let clear = with(vec![pq::Identity::generate(), key]).open(&path).unwrap();
         assert_eq!(io::read_to_string(clear).unwrap(), "rows");

@@ -7,7 +7,6 @@ mod choice;
 mod claim;
 mod config_files;
 mod driver;
-mod error;
 mod evidence;
 mod expire;
 mod files;
@@ -31,6 +30,7 @@ use std::process::ExitCode;
 
 use clap::{Args, Parser, Subcommand};
 use pg_ha_backup_policy::config::{ARCHIVE_ERROR_FILE, Driver, Repository, STATE_VARIABLE};
+use pg_ha_host::error;
 
 use crate::error::Result;
 

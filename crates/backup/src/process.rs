@@ -14,6 +14,7 @@ use nix::sys::signal::{self, Signal};
 use nix::unistd::{AccessFlags, Pid, access};
 use pg_ha_backup_policy::config::BINDIR_VARIABLE;
 use pg_ha_backup_policy::time;
+use pg_ha_host::control_file::ControlFile;
 use pg_ha_watchdog::Watchdog;
 
 use crate::error::{Context, Error, Result};
@@ -134,20 +135,8 @@ pub(crate) fn major_version() -> Result<u32> {
 }
 
 /// What `pg_controldata` shows of a data directory.
-pub(crate) struct ControlFile(String);
-
-impl ControlFile {
-    pub(crate) fn read(data: &Path) -> Result<ControlFile> {
-        run(postgres("pg_controldata").arg(data)).map(ControlFile)
-    }
-
-    pub(crate) fn field(&self, label: &str) -> Result<&str> {
-        let mut lines = self.0.lines();
-        let found = lines.find_map(|line| line.strip_prefix(label)?.strip_prefix(':'));
-        found
-            .map(str::trim)
-            .ok_or_else(|| Error::new(format!("pg_controldata shows no \"{label}\"")))
-    }
+pub(crate) fn control_file(data: &Path) -> Result<ControlFile> {
+    run(postgres("pg_controldata").arg(data)).map(ControlFile)
 }
 
 /// Fails unless the programs are of this major version.

@@ -12,7 +12,7 @@ use pg_ha_backup_policy::wal::{self, History, Segment};
 use pg_ha_model::Lsn;
 use serde_json::{Value, json};
 
-use crate::error::Result;
+use crate::error::{Cause, Result};
 use crate::evidence::Evidence;
 use crate::files::Temporary;
 use crate::store::Store;
@@ -197,7 +197,9 @@ pub(crate) fn contents(store: &dyn Store) -> Result<Contents> {
     backups.sort_by_key(|backup| backup.finished_at);
     let (restorable, private) = (store.restorable()?, Temporary::new()?);
     let history = timeline::history(store, &backups, None, newest.as_deref());
-    let lacks_key = history.as_ref().is_err_and(|error| error.lacks_key);
+    let lacks_key = history
+        .as_ref()
+        .is_err_and(|error| error.cause == Cause::MissingKey);
     // If only its history file is missing, the last timeline still says which backups lead to it.
     let last = newest.as_deref().and_then(wal::timeline_of).unwrap_or(1);
     let history = history.unwrap_or_else(|_| History::parse(last, ""));

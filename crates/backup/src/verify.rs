@@ -7,7 +7,7 @@ use pg_ha_backup_policy::plan::{Target, Verdict};
 use pg_ha_backup_policy::restore_point::SHARDED_FILE;
 use pg_ha_model::Lsn;
 
-use crate::error::{Context, Error, Result};
+use crate::error::{Cause, Context, Error, Result};
 use crate::evidence::{Evidence, Names};
 use crate::files::{self, Temporary};
 use crate::progress::Progress;
@@ -55,7 +55,9 @@ pub(crate) fn run(
     // Nor does a lack of room or of the key.
     match (room::release(), &checked) {
         (Err(shortage), Err(_)) => return Ok(prevented(shortage)),
-        (_, Err(error)) if error.lacks_key => return Ok(Outcome::Prevented(error.message.clone())),
+        (_, Err(error)) if error.cause == Cause::MissingKey => {
+            return Ok(Outcome::Prevented(error.message.clone()));
+        }
         _ => process::check_interrupt()?,
     }
     let evidence = Evidence {

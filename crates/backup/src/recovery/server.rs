@@ -35,7 +35,7 @@ pub(crate) struct Control {
 
 impl Control {
     pub(crate) fn read(data: &Path) -> Result<Control> {
-        let file = process::ControlFile::read(data)?;
+        let file = process::control_file(data)?;
         let value = |label: &str| file.field(label);
         // The WAL may raise it.
         let prepared = value("max_prepared_xacts setting")?.parse::<u32>()?.max(200);

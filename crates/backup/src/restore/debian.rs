@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use fs_err as fs;
+use pg_ha_host::debian::{CONTROL_CLUSTER, configuration_directory};
 use pg_ha_model::{auto_conf, raw_text};
 
 use super::configuration::MINIMAL;
@@ -34,11 +35,11 @@ pub(super) fn parse(text: &str) -> std::result::Result<Cluster, &'static str> {
 
 impl Cluster {
     pub(super) fn directory(&self) -> PathBuf {
-        Path::new("/etc/postgresql").join(&self.version).join(&self.name)
+        configuration_directory(&self.version, &self.name)
     }
 
     pub(super) fn start_command(&self) -> Command {
-        let mut command = process::command("/usr/bin/pg_ctlcluster");
+        let mut command = process::command(CONTROL_CLUSTER);
         command.args([&self.version, &self.name, "start", "--", "--timeout=3600"]);
         command
     }

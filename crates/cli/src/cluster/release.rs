@@ -10,14 +10,6 @@ use pg_ha_model::{Release, TooOld, require_node_release};
 use super::connection::{Connection, Rows};
 use crate::terminal::error::{Error, Result};
 
-impl From<TooOld> for Error {
-    fn from(error: TooOld) -> Error {
-        Error::new(error.to_string())
-            .detail(TooOld::DETAIL)
-            .hint(TooOld::hint())
-    }
-}
-
 /// Refuses a node whose library is too old, and lets a later one refuse this command. The catalog may be of any release.
 pub(crate) fn exchange_versions(connection: &Connection) -> Result<()> {
     let sql = "SELECT node_name, extension_version, set_config($1, $2, false), set_config($3, $4, false) \
@@ -43,7 +35,11 @@ pub(crate) fn with_consent(connection: &Connection, function: &str, arguments: &
 
 fn require_nodes(nodes: &Rows) -> Result<()> {
     for node in nodes.iter() {
-        require_node_release(node.text("node_name"), node.text("extension_version"))?;
+        require_node_release(node.text("node_name"), node.text("extension_version")).map_err(|error| {
+            Error::new(error.to_string())
+                .detail(TooOld::DETAIL)
+                .hint(TooOld::hint())
+        })?;
     }
     Ok(())
 }

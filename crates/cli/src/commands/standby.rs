@@ -1,8 +1,8 @@
 //! `pg_ha standby`: a physical standby, from a base backup or adopted.
 
 use std::path::Path;
-use std::time::Duration;
 
+use pg_ha_host::base_backup::{self, SILENCE_TIMEOUT};
 use pg_ha_model::Conninfo;
 
 use crate::cluster::certificates::CertificateKind;
@@ -23,9 +23,6 @@ use crate::setup::preflight;
 use crate::setup::source::{self, Source};
 use crate::terminal::error::{Context, Error, Result};
 use crate::terminal::output::{self, Progress};
-
-/// How long `pg_basebackup` may report nothing. It is silent during the primary's checkpoint and its own last fsync.
-const COPY_TIMEOUT: Duration = Duration::from_secs(1800);
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct StandbyOptions {
@@ -316,51 +313,24 @@ fn base_backup(
     upstream: &Upstream,
     directory: &mut NewDirectory,
 ) -> Result<()> {
-    let mut link = link_from_here(local, source, upstream)?;
     let mut command = local.programs.command("pg_basebackup");
     programs::in_english(&mut command);
-    if let Some(password) = link.remove("password") {
-        command.env("PGPASSWORD", password);
-    }
-    if link
-        .iter()
-        .any(|(keyword, _)| pg_ha_model::conninfo::is_secret(keyword))
-    {
-        return Err(
-            Error::new("cannot pass the primary's connection string to pg_basebackup").detail(
-                "It has a secret other than \"password\", which would show in the list of processes.",
-            ),
-        );
-    }
-    command.args([
-        "--checkpoint=fast",
-        "--progress",
-        "--no-password",
-        "--no-manifest",
-    ]);
+    base_backup::copy_from(&mut command, link_from_here(local, source, upstream)?)?;
     command.args(upstream.compresses.then_some("--compress=server-lz4"));
     if local.skips_sync() {
         command.arg("--no-sync");
     }
-    command
-        .arg("--dbname")
-        .arg(link.to_conninfo())
-        .arg("--pgdata")
-        .arg(directory.staging());
+    command.arg("--pgdata").arg(directory.staging());
     let sql =
         "SELECT location FROM pg_tablespace, pg_tablespace_location(oid) location WHERE location LIKE '/%'";
     for row in source.connection().query(sql, &[])?.iter() {
         let location = row.text("location");
-        let staging = directory
-            .claim_tablespace(Path::new(location))?
-            .display()
-            .to_string();
-        let [from, to] = [location, &staging].map(|path| path.replace('=', r"\="));
-        command.arg(format!("--tablespace-mapping={from}={to}"));
+        let staging = directory.claim_tablespace(Path::new(location))?;
+        command.arg(base_backup::tablespace_mapping(location, &staging));
     }
     let mut progress = Progress::new("copying");
-    let copied = programs::run_unless_silent(&mut command, COPY_TIMEOUT, |line| {
-        let Some((done, total)) = parse_progress(line) else {
+    let copied = programs::run_unless_silent(&mut command, SILENCE_TIMEOUT, |line| {
+        let Some((done, total)) = base_backup::parse_progress(line) else {
             return false;
         };
         let detail = format!("{} of {}", output::bytes(done), output::bytes(total));
@@ -369,7 +339,7 @@ fn base_backup(
     })?;
     progress.finish();
     copied.map(drop).ok_or_else(|| {
-        let minutes = COPY_TIMEOUT.as_secs() / 60;
+        let minutes = SILENCE_TIMEOUT.as_secs() / 60;
         Error::new(format!(
             "the base backup of \"{}\" has not advanced for {minutes} minutes",
             upstream.name
@@ -392,25 +362,4 @@ fn make_standby(source: &Source, staging: &Path) -> Result<()> {
     crate::cluster::configuration::drop_member_parameters(source.connection(), staging)?;
     // The group takes over from here; until then the file marks the directory as a standby's.
     std::fs::write(staging.join("standby.signal"), "").context(|| "could not write standby.signal".to_owned())
-}
-
-/// The bytes done and expected in a line such as ` 1024/23000 kB (4%), 0/1 tablespace`.
-fn parse_progress(line: &str) -> Option<(i64, i64)> {
-    let (done, total) = line.split_whitespace().next()?.split_once('/')?;
-    let bytes = |kilobytes: &str| kilobytes.parse::<i64>().ok()?.checked_mul(1024);
-    bytes(done).zip(bytes(total))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn progress_lines_differ_from_messages() {
-        assert_eq!(
-            parse_progress("    2/23 kB (8%), 0/1 tablespace"),
-            Some((2048, 23552))
-        );
-        assert_eq!(parse_progress("pg_basebackup: error: could not write 1/2"), None);
-    }
 }

@@ -4,15 +4,13 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use pg_ha_host::debian::{CONFIGURATION, CONTROL_CLUSTER, CREATE_CLUSTER, DATA, configuration_directory};
+
 use super::{configuration_file, machine, programs};
 use crate::terminal::error::{Context, Result};
 
 /// The self-signed certificate that `pg_createcluster` gives to every server. Each host has another one.
 pub(crate) const DEFAULT_CERTIFICATE: &str = "/etc/ssl/certs/ssl-cert-snakeoil.pem";
-
-const CONFIGURATION: &str = "/etc/postgresql";
-const DATA: &str = "/var/lib/postgresql";
-const CREATE_CLUSTER: &str = "/usr/bin/pg_createcluster";
 
 /// A cluster as pg_lsclusters lists it.
 pub(crate) struct DebianCluster {
@@ -84,7 +82,7 @@ impl DebianCluster {
     }
 
     pub(crate) fn configuration_directory(&self) -> PathBuf {
-        format!("{CONFIGURATION}/{}/{}", self.major, self.name).into()
+        configuration_directory(&self.major.to_string(), &self.name)
     }
 
     /// Whether `pg_ctlcluster` refuses to start it, as it may where Patroni has done that.
@@ -101,7 +99,7 @@ impl DebianCluster {
     }
 
     pub(crate) fn control(&self, action: &str) -> Command {
-        let mut command = programs::command(Path::new("/usr/bin/pg_ctlcluster"));
+        let mut command = programs::command(Path::new(CONTROL_CLUSTER));
         command.args([&self.major.to_string(), &self.name, action]);
         command
     }

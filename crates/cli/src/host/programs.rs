@@ -11,6 +11,8 @@ use std::time::Duration;
 
 use nix::sys::signal::{self, Signal};
 use nix::unistd::Pid;
+use pg_ha_host::control_file::ControlFile;
+use pg_ha_host::debian;
 
 use super::container;
 use crate::terminal::error::{Context, Error, Result};
@@ -111,6 +113,11 @@ impl Programs {
         run(self.command("postgres").arg("--describe-config")).map_or(true, |all| all.lines().any(is_named))
     }
 
+    /// What `pg_controldata` shows of a data directory.
+    pub(crate) fn control_data(&self, data: &Path) -> Result<ControlFile> {
+        run(in_english(&mut self.command("pg_controldata")).arg(data)).map(ControlFile)
+    }
+
     pub(crate) fn command(&self, name: &str) -> Command {
         command(&self.bindir.join(name))
     }
@@ -173,7 +180,7 @@ fn usual_directories() -> Vec<PathBuf> {
         &std::env::var_os("PATH").unwrap_or_default(),
     ));
     for major in SUPPORTED.rev() {
-        directories.push(format!("/usr/lib/postgresql/{major}/bin").into());
+        directories.push(debian::bindir(major));
         directories.push(format!("/usr/pgsql-{major}/bin").into());
     }
     directories.push("/usr/local/pgsql/bin".into());

@@ -15,7 +15,7 @@ use super::children::Child;
 use super::member::{Address, LONE_HOST, Member, Role};
 use super::volume::{self, Volume};
 use super::{configuration, record};
-use crate::host::{directory, programs};
+use crate::host::directory;
 use crate::terminal::error::{Context, Error, Result};
 
 pub(super) const HINT: &str = "To make moved or copied volumes a group of their own, start all of them with \
@@ -112,11 +112,12 @@ pub(super) fn wal_end(member: &Member, volume: &Volume) -> Result<Option<(u32, u
         return Ok(None);
     }
     let (timeline, directory) = (newest_timeline(volume)?, volume.data.join("pg_wal"));
-    let mut controldata = volume.programs.command("pg_controldata");
-    let control = programs::run(programs::in_english(&mut controldata).arg(&volume.data))?;
+    let control = volume.programs.control_data(&volume.data)?;
     let checkpoint = control
-        .lines()
-        .find_map(|line| position_after(line, "Latest checkpoint location:"));
+        .field("Latest checkpoint location")?
+        .parse()
+        .ok()
+        .map(|lsn: Lsn| lsn.0);
     let history = std::fs::read_to_string(directory.join(wal::history_name(timeline))).unwrap_or_default();
     let fork = History::parse(timeline, &history)
         .past

@@ -62,14 +62,15 @@ fn lacking<'a>(local: &'a Local<'_>) -> Result<Option<&'a Server>> {
     let Some(server) = &local.destination.server else {
         return Ok(None);
     };
-    Ok((control_field(server, "Data page checksum version:")? == "0").then_some(server))
+    Ok((control_field(server, "Data page checksum version")? == "0").then_some(server))
 }
 
 pub(super) fn control_field(server: &Server, label: &str) -> Result<String> {
-    let mut controldata = server.programs.command("pg_controldata");
-    let text = programs::run(programs::in_english(&mut controldata).arg(&server.data_directory))?;
-    let value = text.lines().find_map(|line| line.strip_prefix(label));
-    Ok(value.unwrap_or_default().trim().to_owned())
+    Ok(server
+        .programs
+        .control_data(&server.data_directory)?
+        .field(label)?
+        .to_owned())
 }
 
 /// Why the command leaves it to the administrator.
@@ -100,7 +101,7 @@ fn size(path: &Path) -> u64 {
 fn enable(local: &Local<'_>, server: &Server) -> Result<()> {
     local.options.step("turn on data checksums", || {
         // It needs a clean shutdown.
-        if !server.is_running() && !control_field(server, "Database cluster state:")?.starts_with(SHUT_DOWN) {
+        if !server.is_running() && !control_field(server, "Database cluster state")?.starts_with(SHUT_DOWN) {
             server.start()?;
         }
         server.stop()?;

@@ -162,7 +162,11 @@ pub(crate) fn require_unused_backups(wanted: &Wanted, programs: &Programs) -> Re
     let mut command = backup_program::of(programs);
     let answer = programs::run(command.args(["is-used", "--", driver, location]));
     let answer = answer.map_err(|error| error.detail.unwrap_or(error.message));
-    if answer.context(|| format!("could not read backup location \"{location}\""))? == "false" {
+    if answer
+        .map_err(Error::new)
+        .context(|| format!("could not read backup location \"{location}\""))?
+        == "false"
+    {
         return Ok(());
     }
     Err(Error::new("cannot found a group, because the backup location belongs to another")

@@ -12,7 +12,7 @@ const FIRST_NORMAL_OID: u64 = 16384;
 /// that from being known.
 pub(crate) fn is_unused(server: &Server) -> Result<bool> {
     let has_no_objects = || -> Result<bool> {
-        let next = checksums::control_field(server, "Latest checkpoint's NextOID:")?;
+        let next = checksums::control_field(server, "Latest checkpoint's NextOID")?;
         Ok(next.parse().is_ok_and(|next: u64| next < FIRST_NORMAL_OID))
     };
     let slots = std::fs::read_dir(server.data_directory.join("pg_replslot"));
@@ -21,7 +21,7 @@ pub(crate) fn is_unused(server: &Server) -> Result<bool> {
         return Ok(false);
     }
     if !server.is_running() {
-        return Ok(checksums::control_field(server, "Database cluster state:")? == SHUT_DOWN);
+        return Ok(checksums::control_field(server, "Database cluster state")? == SHUT_DOWN);
     }
     let connection = server.connect("postgres")?;
     connection.execute("CHECKPOINT", &[])?;

@@ -1,6 +1,5 @@
 //! The user's terminal: errors, output, reports, progress, waits and interrupts.
 
-pub(crate) mod error;
 pub(crate) mod interrupt;
 pub(crate) mod outcome;
 #[macro_use]
@@ -8,3 +7,5 @@ pub(crate) mod output;
 pub(crate) mod poll;
 pub(crate) mod report;
 pub(crate) mod stall;
+
+pub(crate) use pg_ha_host::error;

@@ -31,7 +31,9 @@ fn is_here(entry: &Entry) -> bool {
 pub(super) fn roster(layout: &Layout, name: Option<&str>) -> Result<Roster> {
     let mut members = Vec::new();
     for (name, place) in &layout.members {
-        let name = parse_node_name(name).context(|| format!("line {}", place.line.unwrap_or(1)))?;
+        let name = parse_node_name(name)
+            .map_err(Error::new)
+            .context(|| format!("line {}", place.line.unwrap_or(1)))?;
         members.extend(place.host.iter().map(|host| Entry {
             name: name.clone(),
             address: Address {

@@ -198,7 +198,7 @@ fn is_pure(name: &str) -> bool {
         .strip_prefix("crates/")
         .and_then(|rest| rest.split('/').next());
     folder.is_some_and(|folder| {
-        !["durable", "simulation", "tls", "watchdog"].contains(&folder)
+        !["durable", "host", "simulation", "tls", "watchdog"].contains(&folder)
             && !devkit::programs::TOOLS.contains(&folder)
             && !devkit::programs::is_program(&devkit::layout::repository(), folder)
     })

@@ -24,7 +24,7 @@ const ORIGIN: &str = "INCREMENTAL FROM ";
 pub(super) fn run(data: &Path, full: &Path) -> Result<()> {
     let label = fs::read_to_string(data.join(LABEL))?;
     require_origin(&label, &fs::read_to_string(full.join(LABEL))?)?;
-    let block_size = process::ControlFile::read(data)?
+    let block_size = process::control_file(data)?
         .field("Database block size")?
         .parse()?;
     let databases = files::names(&data.join("base"))?.into_iter();

@@ -148,7 +148,9 @@ impl Lockout {
         let steps = steps.collect::<std::result::Result<_, _>>();
         changes.lockout = Some((
             password::generate()?,
-            steps.context(|| "could not prepare the lockout".to_owned())?,
+            steps
+                .map_err(Error::new)
+                .context(|| "could not prepare the lockout".to_owned())?,
         ));
         let mut shell = programs::command(Path::new("/bin/sh"));
         shell

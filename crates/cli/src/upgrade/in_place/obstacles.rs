@@ -138,7 +138,7 @@ fn of_programs(
         );
         return refuse(detail, "--bindir names the programs of the new version.");
     }
-    let debian = PathBuf::from(format!("/usr/lib/postgresql/{}/bin", new.major));
+    let debian = pg_ha_host::debian::bindir(new.major);
     if old.debian.is_some()
         && debian.join("postgres").canonicalize().ok() != Some(new.bindir.join("postgres"))
     {

@@ -2,13 +2,12 @@
 
 use pg_ha_backup_policy::config::Repository;
 use pg_ha_backup_policy::group_restore::{Standing, Task, Work};
-use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
 use crate::host::backup_program;
 use crate::host::programs::{self, Programs};
 use crate::host::server::Server;
-use crate::terminal::error::{Context, Error, Result};
+use crate::terminal::error::{Context, Result};
 use crate::terminal::output;
 
 pub(super) struct Program {
@@ -16,12 +15,6 @@ pub(super) struct Program {
     pub(super) repository: Option<Repository>,
     programs: Programs,
     data_directory: String,
-}
-
-#[derive(Deserialize)]
-struct Failure {
-    message: String,
-    hint: Option<String>,
 }
 
 impl Program {
@@ -47,11 +40,7 @@ impl Program {
             output::step(line);
             true
         });
-        let answer: std::result::Result<T, Failure> = serde_json::from_str(&answer?)
-            .context(|| "could not read the answer of pg_ha_backup".to_owned())?;
-        answer.map_err(|failure| Error {
-            hint: failure.hint,
-            ..Error::new(failure.message)
-        })
+        serde_json::from_str::<Result<T>>(&answer?)
+            .context(|| "could not read the answer of pg_ha_backup".to_owned())?
     }
 }

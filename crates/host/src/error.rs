@@ -1,12 +1,15 @@
-//! The command's error: a message with detail and hint, as PostgreSQL's programs print them.
+//! The programs' error: a message with detail and hint, as PostgreSQL's programs print them.
 
 use std::fmt;
 
-pub(crate) type Result<T> = std::result::Result<T, Error>;
+use serde::{Deserialize, Serialize};
+
+/// The result of anything that a program does.
+pub type Result<T> = std::result::Result<T, Error>;
 
 /// What a caller may want to react to.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Cause {
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Cause {
     /// The server asked for a password, and libpq had none.
     PasswordNeeded,
     /// The server has refused a login for which it had asked for a password.
@@ -21,21 +24,32 @@ pub(crate) enum Cause {
     ConnectionLost,
     /// The server, or one that it needs, is stopping, starting or fenced, or has given way to concurrent work.
     Unavailable,
+    /// The secret key of a backup is missing, which says nothing against the repository.
+    MissingKey,
+    /// Anything else.
+    #[default]
     Other,
 }
 
-#[derive(Debug, Clone)]
-pub(crate) struct Error {
-    pub(crate) message: String,
-    pub(crate) detail: Option<String>,
-    pub(crate) hint: Option<String>,
-    pub(crate) cause: Cause,
+/// An error for a person. The backup program passes it to its callers as JSON.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Error {
+    /// What has failed, as a clause.
+    pub message: String,
+    /// Why, in sentences.
+    pub detail: Option<String>,
+    /// What to do, in sentences.
+    pub hint: Option<String>,
+    /// For callers.
+    #[serde(default)]
+    pub cause: Cause,
     /// The SQLSTATE and the CONTEXT of a server's error.
-    pub(crate) of_server: Option<Box<[String; 2]>>,
+    pub of_server: Option<Box<[String; 2]>>,
 }
 
 impl Error {
-    pub(crate) fn new(message: impl Into<String>) -> Error {
+    /// An error with only this message.
+    pub fn new(message: impl Into<String>) -> Error {
         Error {
             message: message.into(),
             detail: None,
@@ -45,38 +59,43 @@ impl Error {
         }
     }
 
-    pub(crate) fn sqlstate(&self) -> &str {
+    /// Empty unless a server has reported it.
+    pub fn sqlstate(&self) -> &str {
         self.of_server.as_ref().map_or("", |fields| &fields[0])
     }
 
     /// Whether the same statement may succeed later, or on another member. Every wait outlasts these errors.
-    pub(crate) fn is_transient(&self) -> bool {
+    pub fn is_transient(&self) -> bool {
         matches!(self.cause, Cause::ConnectionLost | Cause::Unavailable)
     }
 
     /// Whether the statement was cut short: its connection ended, or a standby canceled it in order to replay WAL. What it
     /// has asked of the group may go on.
-    pub(crate) fn is_interruption(&self) -> bool {
+    pub fn is_interruption(&self) -> bool {
         self.cause == Cause::ConnectionLost || self.sqlstate() == "40001"
     }
 
     /// Whether the controller or the group has not answered. They may have got the request all the same.
-    pub(crate) fn is_unanswered(&self) -> bool {
+    pub fn is_unanswered(&self) -> bool {
         matches!(self.sqlstate(), "57014" | "57P03")
     }
 
-    pub(crate) fn context(&self) -> &str {
+    /// The CONTEXT of a server's error.
+    pub fn context(&self) -> &str {
         self.of_server.as_ref().map_or("", |fields| &fields[1])
     }
 
-    pub(crate) fn detail(mut self, detail: impl Into<String>) -> Error {
+    /// Sets the detail, unless it is empty.
+    #[must_use]
+    pub fn detail(mut self, detail: impl Into<String>) -> Error {
         self.detail = Some(detail.into()).filter(|text| !text.is_empty());
         self
     }
 
     /// For an error that says that a server is out of reach, and what to do without it. A server that refuses the login
     /// is there, so that error stays.
-    pub(crate) fn unless_locked_out(self, cause: Error) -> Error {
+    #[must_use]
+    pub fn unless_locked_out(self, cause: Error) -> Error {
         if matches!(
             cause.cause,
             Cause::PasswordNeeded | Cause::Rejected | Cause::NotAdmitted | Cause::Unbound
@@ -87,12 +106,15 @@ impl Error {
     }
 
     /// Says where it happened, such as in which group or database.
-    pub(crate) fn within(mut self, place: &str) -> Error {
+    #[must_use]
+    pub fn within(mut self, place: &str) -> Error {
         self.message = format!("{place}: {}", self.message);
         self
     }
 
-    pub(crate) fn hint(mut self, hint: impl Into<String>) -> Error {
+    /// Sets the hint.
+    #[must_use]
+    pub fn hint(mut self, hint: impl Into<String>) -> Error {
         self.hint = Some(hint.into());
         self
     }
@@ -110,14 +132,28 @@ impl fmt::Display for Error {
     }
 }
 
-/// Turns another library's error into ours: "what failed: why".
-pub(crate) trait Context<T> {
+impl<E: std::error::Error> From<E> for Error {
+    fn from(error: E) -> Error {
+        let mut message = error.to_string();
+        for cause in std::iter::successors(error.source(), |cause| cause.source()) {
+            let text = cause.to_string();
+            if !message.contains(&text) {
+                message = format!("{message}: {text}");
+            }
+        }
+        Error::new(message)
+    }
+}
+
+/// Puts what was attempted in front of an error's message.
+pub trait Context<T> {
+    /// The message becomes "what: why".
     fn context(self, what: impl FnOnce() -> String) -> Result<T>;
 }
 
-impl<T, E: fmt::Display> Context<T> for std::result::Result<T, E> {
+impl<T, E: Into<Error>> Context<T> for std::result::Result<T, E> {
     fn context(self, what: impl FnOnce() -> String) -> Result<T> {
-        self.map_err(|error| Error::new(format!("{}: {error}", what())))
+        self.map_err(|error| error.into().within(&what()))
     }
 }
 
