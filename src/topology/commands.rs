@@ -109,7 +109,7 @@ pub(crate) fn explain_switchover(target: Option<String>) -> SqlResult<Result<Str
 pub(crate) fn switchover(target: Option<String>, at: Option<TimestampWithTimeZone>) -> SqlResult<String> {
     session::exempt_from_drain();
     check_switchover(target.as_deref())?;
-    if at.is_none() {
+    if at.is_none_or(|at| at.is_finite()) {
         losses::warn_of_unlogged_tables()?;
     }
     text(request::call_controller(

@@ -31,6 +31,12 @@ const DAYS: usize = 6;
 const PEER: &str = "pgbackrest";
 const DRIVERS: [&str; 2] = [PEER, "directory"];
 
+const METHOD: &str = "pgbench scale 50 on a primary with one standby. Both drivers compress the backup with zstd at level 3 on one \
+                  core. `directory` backs up the standby and pgBackRest the primary. A restore is `pg_ha restore`, or \
+                  pgBackRest's own and a start of the server, and ends when that accepts writes. Each day changes \
+                  another 1% of the pages. *Blocks* are pgBackRest's incremental backups with `repo-bundle` and `repo-block`, \
+                  which need its version 2.46.";
+
 struct Bench<'a> {
     site: &'a Site<'a>,
     primary: &'a Instance,
@@ -95,9 +101,8 @@ pub(super) fn run(site: &Site<'_>) -> Result<Section> {
         step.progress(&format!("round {round}, {driver}"));
         bench.with_repository(driver, || bench.back_up_and_restore(driver))
     })?;
-    step.progress("six days");
+    step.progress("six days, and encryption");
     let days = bench.days(&site)?;
-    step.progress("encryption");
     let encryption = bench.encryption(&site)?;
     step.done("");
     let row = |work, unit, samples| Row::new(work, unit, "pgBackRest", samples);
@@ -131,16 +136,11 @@ pub(super) fn run(site: &Site<'_>) -> Result<Section> {
         row("Bulk load, until its WAL is archived", "s", load),
     ];
     rows.extend(days);
-    let method = "pgbench scale 50 on a primary with one standby. Both drivers compress the backup with zstd at level 3 on one \
-                  core. `directory` backs up the standby and pgBackRest the primary. A restore is `pg_ha restore`, or \
-                  pgBackRest's own and a start of the server, and ends when that accepts writes. Each day changes \
-                  another 1% of the pages. *Blocks* are pgBackRest's incremental backups with `repo-bundle` and `repo-block`, \
-                  which need its version 2.46.";
     Ok(section(
         Page::Backup,
         "backup",
         "The driver `directory` against pgBackRest",
-        method,
+        METHOD,
         &rows,
     ))
 }

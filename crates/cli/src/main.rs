@@ -147,6 +147,52 @@ fn refuse(message: &str) -> ! {
         .exit()
 }
 
+/// Runs `pg_ha switchover` or `pg_ha promote`, or the dry run of either.
+fn change_primary(session: Session, command: &ClientCommand) -> Result<bool> {
+    match command {
+        ClientCommand::Switchover {
+            node,
+            group,
+            at,
+            yes,
+            if_not_primary,
+            dry_run: is_dry,
+            ..
+        } => {
+            let (session, node) = (session.into_named_group(group.as_deref())?, node.as_deref());
+            if *is_dry {
+                return dry_run::switchover(session, node);
+            }
+            // A standby may be fit by the time of a scheduled one.
+            if at.as_deref() != Some("infinity") {
+                dry_run::check(&session, node.filter(|_| at.is_none()), *yes)?;
+            }
+            let change = |session| operations::switchover(session, node, at.as_deref());
+            group::make_primary(session, node, *if_not_primary, change)?;
+        }
+        ClientCommand::Promote {
+            node,
+            force,
+            yes,
+            if_not_primary,
+            dry_run: is_dry,
+            ..
+        } => {
+            let node = node.as_deref();
+            if *is_dry {
+                return dry_run::promote(session, node, *force);
+            }
+            if !force {
+                dry_run::check(&session, Some(node.unwrap_or(&session.name)), *yes)?;
+            }
+            let change = |session| group::promote(session, node, *force, *yes);
+            group::make_primary(session, node, *if_not_primary, change)?;
+        }
+        _ => {}
+    }
+    Ok(true)
+}
+
 fn run_client(command: &ClientCommand, parameters: &Conninfo) -> Result<bool> {
     let session = || Session::open(parameters);
     // For the commands that must not miss a member.
@@ -171,50 +217,8 @@ fn run_client(command: &ClientCommand, parameters: &Conninfo) -> Result<bool> {
         }
         ClientCommand::Clients { json, .. } => return commands::clients::run(parameters, *json),
         ClientCommand::History { json, .. } => group::history(&session()?, *json)?,
-        ClientCommand::Switchover {
-            node,
-            group,
-            dry_run: true,
-            ..
-        } => {
-            return dry_run::switchover(session()?.into_named_group(group.as_deref())?, node.as_deref());
-        }
-        ClientCommand::Promote {
-            node,
-            force,
-            dry_run: true,
-            ..
-        } => {
-            return dry_run::promote(session()?, node.as_deref(), *force);
-        }
-        ClientCommand::Switchover {
-            node,
-            group,
-            at,
-            yes,
-            if_not_primary,
-            ..
-        } => {
-            let session = session()?.into_named_group(group.as_deref())?;
-            if at.is_none() {
-                dry_run::check(&session, node.as_deref(), *yes)?;
-            }
-            let change = |session| operations::switchover(session, node.as_deref(), at.as_deref());
-            group::make_primary(session, node.as_deref(), *if_not_primary, change)?
-        }
-        ClientCommand::Promote {
-            node,
-            force,
-            yes,
-            if_not_primary,
-            ..
-        } => {
-            let session = session()?;
-            if !force {
-                dry_run::check(&session, Some(node.as_deref().unwrap_or(&session.name)), *yes)?;
-            }
-            let change = |session| group::promote(session, node.as_deref(), *force, *yes);
-            group::make_primary(session, node.as_deref(), *if_not_primary, change)?
+        ClientCommand::Switchover { .. } | ClientCommand::Promote { .. } => {
+            return change_primary(session()?, command);
         }
         ClientCommand::Pause(_) => group::set_paused(&session()?, true)?,
         ClientCommand::Resume(_) => group::set_paused(&session()?, false)?,

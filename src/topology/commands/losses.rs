@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use pg_ha_failover::request::consent::NewOption;
+use pg_ha_model::marker::OS_USER_SETTING;
 use pg_ha_model::sql::UNLOGGED_TABLES;
 use pgrx::spi::quote_literal;
 
@@ -69,10 +70,11 @@ pub(super) fn require_no_discard(node_name: Option<String>) -> SqlResult<()> {
     )
 }
 
-/// On a primary, names this database's tables that a change of primary empties.
+/// On a primary, names this database's tables that a change of primary empties. The command has named those of all databases.
 pub(super) fn warn_of_unlogged_tables() -> SqlResult<()> {
     if !server::in_recovery()
         && shmem::is_group_of_several()
+        && server::setting(OS_USER_SETTING).is_none_or(|user| user.is_empty())
         && let Some(loss) = spi::read_one(UNLOGGED_TABLES, &[], |row| row.get::<String>(1))?
     {
         report!(ERRCODE_WARNING, "a change of primary empties unlogged tables")

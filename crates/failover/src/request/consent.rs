@@ -82,7 +82,8 @@ mod tests {
         // The primary and two standbys have the votes.
         let state = two_sites(2).state.unwrap();
         let name = |node: u32| state.members[&NodeId::new(node).unwrap()].name.clone();
-        let cases: [(&[(u32, &str, &str)], &str); 9] = [
+        type Options = &'static [(u32, &'static str, &'static str)];
+        let cases: [(Options, &str); 9] = [
             (&[(2, "reporting", "on")], "fewer than three"),
             (&[(2, "region", "elsewhere")], "fewer than three"),
             (&[(5, "reporting", "on")], ""),

@@ -287,7 +287,7 @@ impl Facts {
 }
 
 fn open_transactions(primary: &Connection) -> Result<Option<(&'static str, String)>> {
-    let sql = "SELECT format('%s open for more than a second, the oldest for %s s. Those that do not end within %s fail.', \
+    let sql = "SELECT format('%s open for more than a second, the oldest for %s s. The routers'' other clients wait for those behind a router, for up to %s. What is open then fails.', \
                              count(*), round(extract(epoch FROM now() - min(xact_start))), \
                              current_setting('ha.switchover_drain_timeout', true)) \
                  FROM pg_stat_activity WHERE backend_type = 'client backend' AND xact_start < now() - interval '1 s' \
