@@ -16,7 +16,7 @@ use pgrx::datum::Interval;
 
 use crate::backup::{awaited, commands as backups};
 use crate::group::document::survey::{self, Proposal};
-use crate::group::{access, backup_launcher, document, parameters};
+use crate::group::{access, backup_launcher, changes, document, parameters};
 use crate::node::local::{reject_in_recovery, require_local_node};
 use crate::node::release::catalog_release;
 use crate::pg::error::{Report, SqlResult};
@@ -349,7 +349,11 @@ pub(crate) fn take_step(step: Step) -> SqlResult<()> {
             let node = NodeId::new(find(&member)?.node_id).map_err(|error| invalid(error.to_string()))?;
             parameters::set_for_member(node, &name, value.as_deref())
         }
-        Step::Prune { member, strays } => survey::prune(&find(&member)?, strays),
+        Step::Prune { member, strays } => {
+            let list = Vec::from_iter(strays.iter().map(Stray::to_string)).join("; ");
+            changes::request(&format!("the pruning of ({list})"), Some(&member));
+            survey::prune(&find(&member)?, strays)
+        }
         Step::AwaitBackups(options) => awaited::add(options),
     }
 }

@@ -10,9 +10,9 @@ use crate::terminal::output;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct EventsOptions {
-    /// Show this many, the newest last
-    #[arg(short = 'n', long, value_name = "COUNT", default_value_t = 50)]
-    last: u32,
+    /// Show this many, the newest last [default: 50, or all with --since]
+    #[arg(short = 'n', long, value_name = "COUNT")]
+    last: Option<u32>,
     /// Leave out those before this time, such as "2026-03-01 14:05" or "yesterday"
     #[arg(long, value_name = "TIME")]
     since: Option<String>,
@@ -24,6 +24,9 @@ pub(crate) struct EventsOptions {
 /// Returns whether every member has answered.
 pub(crate) fn run(parameters: &Conninfo, options: &EventsOptions) -> Result<bool> {
     let session = Session::open(parameters)?.with_current_members();
+    let last = options
+        .last
+        .unwrap_or(if options.since.is_some() { u32::MAX } else { 50 });
     // One server reads the time and prints all, since members can have different time zones.
     let zone = session
         .connection
@@ -38,7 +41,7 @@ pub(crate) fn run(parameters: &Conninfo, options: &EventsOptions) -> Result<bool
         let sql = "SELECT at::timestamptz(3)::text, extract(epoch FROM at) AS epoch, $1::text AS node_name, kind, severity, \
                           message, details \
                      FROM (SELECT * FROM ha.events WHERE at >= $2::timestamptz ORDER BY at DESC LIMIT $3::bigint) e";
-        connection.objects(sql, &[&name, &since, &options.last.to_string()])
+        connection.objects(sql, &[&name, &since, &last.to_string()])
     };
     let mut rows = read(&session.connection, &session.name)?;
     let login = &session.login;
@@ -68,7 +71,7 @@ pub(crate) fn run(parameters: &Conninfo, options: &EventsOptions) -> Result<bool
     }
     let epoch = |row: &Value| row["epoch"].as_f64().unwrap_or_default();
     rows.sort_by(|one, other| epoch(one).total_cmp(&epoch(other)));
-    rows.drain(..rows.len().saturating_sub(options.last as usize));
+    rows.drain(..rows.len().saturating_sub(last as usize));
     let columns = [
         ("at", "Time"),
         ("node_name", "Node"),

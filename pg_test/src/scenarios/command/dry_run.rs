@@ -78,7 +78,11 @@ fn consent(stage: &Stage) -> Result<()> {
     );
     user.wait_for("n2", &["status"], "standby streaming")?;
     user.wait_for("n2", &["events"], "asked for a switchover")?;
-    let events = user.run("n2", &["events", "--last", "500"])?;
+    user.sql(
+        &user.superuser("n2", "postgres")?,
+        "SELECT count(ha.resume()) FROM generate_series(1, 50)",
+    )?;
+    let events = user.run("n2", &["events", "--since", "yesterday"])?;
     for wanted in [
         "user \"operator\") changed members.n2.priority from 0 to 7",
         "work_mem from (not set) to \"8MB\"",
