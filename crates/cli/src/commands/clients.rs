@@ -18,9 +18,15 @@ const STANDALONE_ROUTERS: &str = "\
            report ->> 'role_name' AS role \
       FROM jsonb_array_elements(ha.router_stalls()) report, jsonb_array_elements(report #> '{stall,clients}') client \
      WHERE report #>> '{stall,member}' IS NULL";
-/// The server hides the text of a query from a role that may not see it.
-const BACKENDS: &str = "SELECT $1::text AS node_name, pid, usename, state, query FROM pg_stat_activity \
-                         WHERE backend_type = 'client backend' AND state IS NOT NULL";
+/// The server hides the text of a query from a role that may not see it. The last column says that a session is of interest
+/// even if no router has reported it.
+const BACKENDS: &str = "\
+    SELECT $1::text AS node_name, pid, usename, datname, application_name, state, query, \
+           coalesce(host(client_addr) || ':' || client_port, 'local') AS client, \
+           round(extract(epoch FROM now() - xact_start), 1) AS seconds, \
+           CASE WHEN wait_event_type = 'Lock' THEN array_to_string(pg_blocking_pids(pid), ' ') END AS blocked_by, \
+           xact_start < now() - interval '1 s' AS is_long \
+      FROM pg_stat_activity WHERE backend_type = 'client backend' AND state IS NOT NULL";
 
 /// The clients of the routers that a member knows, and its backends.
 fn read(connection: &Connection, name: &str) -> Result<(Vec<Value>, Vec<Value>)> {
@@ -50,6 +56,25 @@ fn row(found: &Value, backends: &[Value]) -> Value {
         "pinned": client["pinned"],
         "node_name": client["node_name"],
         "backend_pid": client["backend_pid"],
+        "blocked_by": backend["blocked_by"],
+        "query": backend["query"],
+    })
+}
+
+/// The row of a long transaction that no router has reported. A standalone one says nothing while its pool has room.
+fn unreported_row(backend: &Value) -> Value {
+    json!({
+        "router": null,
+        "database": backend["datname"],
+        "role_name": backend["usename"],
+        "client": backend["client"],
+        "application_name": backend["application_name"],
+        "state": backend["state"],
+        "seconds": backend["seconds"],
+        "pinned": null,
+        "node_name": backend["node_name"],
+        "backend_pid": backend["pid"],
+        "blocked_by": backend["blocked_by"],
         "query": backend["query"],
     })
 }
@@ -89,6 +114,13 @@ pub(crate) fn run(parameters: &Conninfo, json: bool) -> Result<bool> {
         }
     }
     let mut rows = Vec::from_iter(clients.iter().map(|client| row(client, &backends)));
+    for backend in backends.iter().filter(|backend| backend["is_long"] == true) {
+        let is_its =
+            |row: &Value| row["backend_pid"] == backend["pid"] && row["node_name"] == backend["node_name"];
+        if !rows.iter().any(is_its) {
+            rows.push(unreported_row(backend));
+        }
+    }
     let order = |row: &Value| {
         (
             row["state"] == "waiting",
@@ -110,13 +142,14 @@ pub(crate) fn run(parameters: &Conninfo, json: bool) -> Result<bool> {
         ("pinned", "Pinned by"),
         ("node_name", "Node"),
         ("backend_pid", "PID"),
+        ("blocked_by", "Blocked by"),
         ("query", "Query"),
     ];
     output::print_rows(
         &rows,
         json,
         &columns,
-        "No client waits for a backend or holds one.",
+        "No router reports a client that waits or holds a backend, and no transaction is older than a second.",
     );
     Ok(is_complete)
 }

@@ -27,6 +27,17 @@ pub(super) fn culprit(stage: &Stage) -> Result<()> {
         trimmed_output(command.args(words).args(["-d", &standby.dsn()]))
     };
     let at_member = || Wire::connect(standby.router_port(), "postgres", DATABASE, &[]);
+    let mut alone = connect(&router)?;
+    alone.run("BEGIN; SELECT 'nobody waits'")?;
+    wait::until(
+        "a transaction is listed although the pool has no queue",
+        TIMEOUT,
+        || {
+            let listed = pg_ha(&["clients"])?;
+            Ok(Probe::when(listed.contains("nobody waits"), listed))
+        },
+    )?;
+    alone.run("COMMIT")?;
     let (mut holders, mut waiters) = (Vec::new(), Vec::new());
     for [mut holder, mut waiter] in [
         [connect(&router)?, connect(&router)?],
