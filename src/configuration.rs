@@ -296,6 +296,22 @@ pub(crate) fn plan(mut wanted: Wanted, length: Length) -> SqlResult<Plan> {
     awaited::await_beginning();
     let mut present = document::read()?;
     present.layout = document::layout()?;
+    if let Some((said, is)) = wanted
+        .layout
+        .database
+        .as_ref()
+        .zip(present.layout.database.as_ref())
+        && said.value != is.value
+    {
+        let report = invalid(format!(
+            "the group's database is \"{}\", not \"{}\"",
+            is.value, said.value
+        ));
+        return Err(at(
+            said.line,
+            report.hint("It cannot be changed. Is this the file of another group?"),
+        ));
+    }
     document::imply_tls(&mut present);
     let names_backups = wanted.items.iter().any(|item| matches!(item.key, Key::Backup(_)));
     if names_backups || !wanted.prunes && present.get(&location_key()).is_some() {

@@ -78,14 +78,6 @@ impl Layout {
     /// Sentences about where a group differs from this layout. `is_same_host` compares two hosts.
     pub fn differences(&self, present: &Layout, is_same_host: impl Fn(&str, &str) -> bool) -> Vec<String> {
         let mut found = Vec::new();
-        if let (Some(Given { value: said, .. }), Some(Given { value: is, .. })) =
-            (&self.database, &present.database)
-            && said != is
-        {
-            found.push(format!(
-                "group.database: is \"{is}\", not \"{said}\", and cannot be changed"
-            ));
-        }
         for (name, is) in &present.members {
             let Some(said) = self.members.get(name) else {
                 let hint =

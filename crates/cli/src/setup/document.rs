@@ -1,7 +1,9 @@
 //! The values of a document that a member needs before its group can be asked for a plan.
 
-use pg_ha_config::document::{Document, Key};
+use pg_ha_backup_policy::schedule::Schedule;
+use pg_ha_config::document::{Document, Key, NO_SCHEDULE};
 use pg_ha_config::plan::{self, Item, Wanted, location_key};
+use pg_ha_model::group::{GroupSettings, SettingError};
 use pg_ha_model::parameter;
 
 use super::options::parse_object_name;
@@ -12,6 +14,9 @@ use crate::host::programs::{self, Programs};
 use crate::host::settings::Settings;
 use crate::host::{backup_program, machine};
 use crate::terminal::error::{Context, Error, Result};
+
+/// The methods of `pg_hba.conf` for other hosts, in any supported version.
+const METHODS: &str = "trust reject scram-sha-256 md5 password gss sspi ident ldap radius cert pam bsd oauth";
 
 /// A new server's lines of `postgresql.auto.conf`. A name without a value has none.
 pub(crate) type Parameters = Vec<(String, Option<String>)>;
@@ -97,6 +102,32 @@ fn at(line: Option<usize>, message: &str) -> Error {
     Error::new(format!("line {}: {message}", line.unwrap_or(1)))
 }
 
+/// Why the group would refuse a value other than a parameter's, in a sentence.
+fn slip(key: &Key, given: &str) -> Option<String> {
+    let why = match (key, key.name()) {
+        (Key::Group(name), _) => match GroupSettings::default().with(name, given) {
+            // These depend on other values, or are stored in another way.
+            Err(error @ (SettingError::Unreadable { .. } | SettingError::OutOfRange { .. }))
+                if name.starts_with("sync_") && name != "sync_strict" =>
+            {
+                error.to_string()
+            }
+            _ => return None,
+        },
+        (Key::Backup(_), "schedule" | "verify_schedule") if !["", NO_SCHEDULE].contains(&given) => {
+            given.parse::<Schedule>().err()?.to_string()
+        }
+        (Key::Backup(_), "retention") if given.parse::<f64>().is_ok() => "it has no unit".to_owned(),
+        (Key::Member { .. }, "priority" | "weight")
+            if !given.parse().is_ok_and(|number: u32| number <= 1000) =>
+        {
+            "it is no integer from 0 to 1000".to_owned()
+        }
+        _ => return None,
+    };
+    Some(format!("\"{given}\": {why}."))
+}
+
 /// Finds the slips that need no server to be found, before a group is founded with them.
 pub(crate) fn check(wanted: &Wanted, founder: &str, own: &str, programs: &Programs) -> Result<()> {
     if let Some(database) = &wanted.layout.database {
@@ -116,9 +147,21 @@ pub(crate) fn check(wanted: &Wanted, founder: &str, own: &str, programs: &Progra
     };
     plan::plan(&Document::default(), &items).map_err(|problem| at(problem.line, &problem.message))?;
     for (line, rule) in wanted.rules.iter().flatten() {
-        rule.checked().map_err(|why| at(*line, &why))?;
+        let method = rule.checked().map_err(|why| at(*line, &why))?.method;
+        if !METHODS.split(' ').any(|known| known == method) {
+            return Err(
+                at(*line, &format!("invalid method \"{method}\"")).hint("The usual one is scram-sha-256.")
+            );
+        }
     }
     for item in &wanted.items {
+        if let Some(why) = item
+            .value
+            .as_deref()
+            .and_then(|given| slip(&item.key, given.trim()))
+        {
+            return Err(at(item.line, &format!("invalid value for {}", item.key)).detail(why));
+        }
         let (Key::Parameter(name) | Key::MemberParameter { name, .. }) = &item.key else {
             continue;
         };
@@ -188,5 +231,22 @@ mod tests {
         let of = |member| format!("{:?}", parameters(&file::parse(text).unwrap(), member));
         assert_eq!(of("a"), r#"[("jit", Some("off")), ("work_mem", Some("1MB"))]"#);
         assert_eq!(of("b"), r#"[("jit", None), ("work_mem", Some("2MB"))]"#);
+    }
+
+    #[test]
+    fn slips_are_found_without_a_server() {
+        for (name, good, bad) in [
+            ("backup.schedule", "@daily", "daily"),
+            ("backup.retention", "14 days", "14"),
+            ("group.sync_policy", "quorum", "qourum"),
+            ("members.n1.priority", "1000", "1001"),
+        ] {
+            let key = Key::parse(name);
+            assert_eq!(
+                (slip(&key, good), slip(&key, bad).is_some()),
+                (None, true),
+                "{name}"
+            );
+        }
     }
 }
