@@ -148,7 +148,9 @@ pub(crate) fn wait_for_member(session: &mut Session, server: &Server, name: &str
             return Err(server.with_log(error));
         }
         let lag = lag.map_or_else(String::new, |lag| format!(", {} behind", output::bytes(lag)));
-        progress.update(None, &format!("({state}{lag})"));
+        let is_long_detached = state == "detached" && advanced_at.elapsed() > TEST_INTERVAL;
+        let advice = if is_long_detached { "; after a forced promotion it needs \"pg_ha rejoin\"" } else { "" };
+        progress.update(None, &format!("({state}{lag}{advice})"));
         Ok(None)
     })
 }

@@ -13,6 +13,8 @@ pub(crate) struct Backups {
     /// None if the group has no place for backups.
     location: Option<String>,
     last_backup_at: Option<String>,
+    #[serde(skip)]
+    has_had_some: bool,
 }
 
 impl Backups {
@@ -21,12 +23,14 @@ impl Backups {
     }
 
     pub(crate) fn read(connection: &Connection) -> Result<Backups> {
-        let sql = "SELECT location, last_backup_at::timestamptz(0) FROM ha.status_archive";
+        let sql = "SELECT location, last_backup_at::timestamptz(0), (SELECT count(finished_at) FROM ha.backups) AS ended \
+                     FROM ha.status_archive";
         let rows = connection.query(sql, &[])?;
         let field = |name| Some(rows.iter().next()?.get(name)?.to_owned());
         Ok(Backups {
             location: field("location"),
             last_backup_at: field("last_backup_at"),
+            has_had_some: field("ended").is_some_and(|count| count != "0"),
         })
     }
 }
@@ -40,6 +44,10 @@ impl fmt::Display for Backups {
         };
         match &self.last_backup_at {
             Some(time) => write!(f, "Backups: in {location}, the last of {time}."),
+            None if self.has_had_some => write!(
+                f,
+                "!! Backups: in {location}, none is usable now; see \"pg_ha backup list\"."
+            ),
             None => write!(f, "Backups: in {location}, none completed yet."),
         }
     }
