@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 
 use pg_ha_model::Millis;
 
-/// A request that is not repeated for this long is withdrawn. So whoever has asked need not say that it has given up.
+/// A request that is not repeated for this long is withdrawn. So a caller need not say that it has given up.
 pub const EXPIRY: Millis = Millis(1000);
 /// A guest that is silent for this long is not waited for.
 const GUEST_EXPIRY: Millis = Millis(2000);
@@ -52,7 +52,7 @@ pub struct Drain {
     request: Option<Request>,
     /// The request was made for a move of clients or for a hold, and ends with it.
     is_pausing: bool,
-    /// Somebody has asked in this iteration.
+    /// A caller has asked in this iteration.
     is_asked: bool,
     /// By group and member: the requests that it has fulfilled, and when it said so.
     guests: BTreeMap<(String, String), (Vec<u64>, Millis)>,

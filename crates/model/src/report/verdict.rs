@@ -213,7 +213,7 @@ fn without_majority(facts: &Facts, local: &Member) -> Option<Outage> {
     Some(Outage::new(writes, silence(&absent), cause))
 }
 
-/// The procedures that stop writes until somebody ends them. No failover does.
+/// The procedures that stop writes until an operator ends them. No failover does.
 fn in_procedure(facts: &Facts) -> Option<Outage> {
     let upgrade = |found: String, advice: &str| Finding::new(Kind::Upgrade, &facts.group, found, advice);
     Some(match facts.procedure.as_ref()? {

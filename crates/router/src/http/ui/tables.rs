@@ -9,7 +9,7 @@ use super::html::{Content, Html, Tone, html, pill, section, tone};
 use crate::http::format;
 use crate::http::observed::{Snapshot, is_stopped, name_in};
 
-/// A table whose rows are told apart by their first cell.
+/// A table whose first cell identifies each row.
 pub(super) fn table<const N: usize>(
     title: &str,
     headings: [&str; N],

@@ -14,7 +14,7 @@ use crate::runner::scenario::Stage;
 const GUIDE: &str = include_str!("../../../../../docs/guides/restore.md");
 const TIME: &str = "2026-03-01 14:05:00+01";
 const BACKUPS: &str = "/mnt/backup";
-/// What the group stores. Members that are set up anew have other values of their own.
+/// What the group stores. Members that are set up again have other values of their own.
 const SHOW: &str = "psql -XAt shop -c 'SELECT ha.config_document()'";
 /// Writes until the file `ended` exists, and notes the time of each success.
 const WRITER: &str =
