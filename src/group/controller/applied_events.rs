@@ -205,7 +205,7 @@ fn record_member_event(command: &Command, names: &mut MemberNames, at: Option<i6
         Command::DemoteVoter(id) => (
             "member_votes",
             format!(
-                "node {} no longer votes: it is outside the primary's region",
+                "node {} no longer votes: it is a reporting standby, or outside the primary's region",
                 names.of(id.node)
             ),
         ),
