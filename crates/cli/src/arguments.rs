@@ -415,6 +415,7 @@ mod tests {
             );
             let page = match command.get_name() {
                 "run" => include_str!("../../../docs/reference/containers.md"),
+                "up" => include_str!("../../../docs/guides/up.md"),
                 _ => page,
             };
             for option in command.get_arguments().filter_map(clap::Arg::get_long) {

@@ -25,6 +25,7 @@ const COVERED: &[(&str, &str)] = &[
     ("import_plain", "import"),
     ("in_place_pair", "upgrade"),
     ("router_standalone_logins", "router"),
+    ("router_standalone_waiting", "clients"),
     ("shard_commands", "shard restore-point"),
     ("tutorials_failover", "switchover"),
     ("tutorials_restore", "backup restore"),

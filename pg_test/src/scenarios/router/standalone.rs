@@ -103,8 +103,7 @@ Scenario::new(
         "router_standalone_waiting",
         "clients wait behind a router, and neither the status nor pg_ha clients names the one that holds their backend",
         waiting::culprit,
-    )
-    .full_only(),
+    ),
     Scenario::new(
         "router_standalone_harmless",
         "a ping gets 08007 from a dying server, or a Sync behind a refused request ends the connection",

@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
-use testkit::command::trimmed_output;
 
 use super::super::{await_router, routed};
 use super::{connect, trio};
 use crate::harness::node::DATABASE;
 use crate::harness::standalone_router::{StandaloneRouter, addresses};
+use crate::harness::subcommands::perform;
 use crate::harness::wait::{self, Probe, TIMEOUT};
 use crate::harness::wire::{Wire, query};
 use crate::runner::scenario::Stage;
@@ -24,7 +24,7 @@ pub(super) fn culprit(stage: &Stage) -> Result<()> {
     let router = StandaloneRouter::start(stage, None, &addresses([primary]), &[])?;
     let pg_ha = |words: &[&str]| {
         let mut command = standby.install.command("pg_ha", None);
-        trimmed_output(command.args(words).args(["-d", &standby.dsn()]))
+        perform(command.args(words).args(["-d", &standby.dsn()]))
     };
     let at_member = || Wire::connect(standby.router_port(), "postgres", DATABASE, &[]);
     let mut alone = connect(&router)?;
