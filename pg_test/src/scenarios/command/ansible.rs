@@ -1,5 +1,5 @@
-//! Failure story: the Ansible role makes no group of fresh hosts, changes something on every run, or misses a change in
-//! check mode.
+//! Failure story: the Ansible role makes no group of fresh hosts, changes something on every run, or makes a second group on
+//! a reinstalled host.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -13,12 +13,13 @@ use testkit::command::{run, trimmed_output};
 
 use super::guides::{SUBNET, holds};
 use super::machines::{DATA, Machines};
+use super::operator::refused;
 use super::package_hosts::{DEBIAN, PackageHosts};
 use crate::runner::scenario::{Need, Scenario, Stage};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[Scenario::new(
     "debian_ansible",
-    "the role makes no group of fresh hosts, changes something on every run, or misses a change in check mode",
+    "the role makes no group of fresh hosts, changes something on every run, or makes a second group on a reinstalled host",
     role,
 )
 .needs(&[Need::Debian, Need::Packages, Need::Ansible])
@@ -102,21 +103,40 @@ fn role(stage: &Stage) -> Result<()> {
     let backups = directory.join("backups");
     fs::create_dir_all(&backups)?;
     let control = Control::new(&directory)?;
-    let hosts = PackageHosts::boot(stage, DEBIAN, &SUBNET, |host| {
+    let mut hosts = PackageHosts::boot(stage, DEBIAN, &SUBNET, |host| {
         host.share_writable(&backups, Path::new(BACKUPS));
         Ok(())
     })?;
     hosts.run(1, "root", &format!("chown postgres {BACKUPS}"))?;
-    hosts.with_logs(make_and_change(stage, &control, &hosts))?;
-    trimmed_output(
-        control
-            .command("ansible-lint")
-            .args(["--offline", "playbook.yml"]),
-    )
-    .map(drop)
+    let password = hosts.with_logs(make_and_change(stage, &control, &hosts))?;
+
+    hosts.cut_power(1)?;
+    hosts.renew(1)?.share_writable(&backups, Path::new(BACKUPS));
+    hosts.power_on(&[1])?;
+    let steps = || {
+        hosts.offer(1, "packages")?;
+        hosts.run(1, "root", "apt install ./*.deb")?;
+        let init = format!("pg_ha init -D {DATA} --name n1 --host db1.example.com --dbname shop");
+        refused(
+            &mut hosts.shell(1, "root", &init)?,
+            1,
+            "a running group has a member",
+        )?;
+        control.play(&hosts, &["--limit", "members"])?;
+        hosts.until(1, &holds(STREAMING))?;
+        write_row(&hosts, &password, 2)?;
+        trimmed_output(
+            control
+                .command("ansible-lint")
+                .args(["--offline", "playbook.yml"]),
+        )
+        .map(drop)
+    };
+    hosts.with_logs(steps())
 }
 
-fn make_and_change(stage: &Stage, control: &Control, hosts: &PackageHosts) -> Result<()> {
+/// Returns the application's password.
+fn make_and_change(stage: &Stage, control: &Control, hosts: &PackageHosts) -> Result<String> {
     let started = Instant::now();
     control.play(hosts, &[])?;
     stage.measured(format!(
@@ -138,5 +158,8 @@ fn make_and_change(stage: &Stage, control: &Control, hosts: &PackageHosts) -> Re
         changed == 1 && said.contains(r#"\"16MB\" -> \"24MB\""#),
         "check mode: {said}"
     );
-    Ok(())
+    hosts.run(2, POSTGRES, &holds("SELECT current_setting('work_mem') = '16MB'"))?;
+    control.play(hosts, &["--limit", "db2"])?;
+    hosts.until(3, &holds("SELECT current_setting('work_mem') = '24MB'"))?;
+    Ok(password)
 }
