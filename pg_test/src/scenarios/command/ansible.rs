@@ -11,10 +11,11 @@ use anyhow::{Context, Result, ensure};
 use testkit::account::POSTGRES;
 use testkit::command::{run, trimmed_output};
 
-use super::guides::{SUBNET, holds};
+use super::guides::holds;
 use super::machines::{DATA, Machines};
 use super::operator::refused;
 use super::package_hosts::{DEBIAN, PackageHosts};
+use super::service::group::Group;
 use crate::runner::scenario::{Need, Scenario, Stage};
 
 pub(crate) const SCENARIOS: &[Scenario] = &[Scenario::new(
@@ -35,7 +36,30 @@ host=${@: -2:1}
 exec nsenter --all --target \"${host#process-}\" env -i -C /root PATH=/usr/sbin:/usr/bin:/sbin:/bin HOME=/root LANG=C.UTF-8 \
 sh -c \"${@: -1}\"
 ";
-const STREAMING: &str = "SELECT count(*) = 3 FROM ha.status WHERE state IN ('running', 'streaming')";
+/// db4 is the application's host.
+const ADDRESSES: [&str; 5] = ["10.1.0.11", "10.1.0.12", "10.1.0.13", "10.1.0.14", "10.1.0.15"];
+const THREE: &[usize] = &[1, 2, 3];
+const FOUR: &[usize] = &[1, 2, 3, 5];
+const RULE: &str = "
+[[access]]
+type = 'hostssl'
+database = 'shop'
+role = 'report'
+address = '192.0.2.0/24'
+method = 'scram-sha-256'
+";
+
+fn await_members(hosts: &PackageHosts, members: &[usize]) -> Result<()> {
+    let count = members.len();
+    let sql = format!("SELECT count(*) = {count} FROM ha.status WHERE state IN ('running', 'streaming')");
+    await_on_all(hosts, members, &sql)
+}
+
+fn await_on_all(hosts: &PackageHosts, members: &[usize], sql: &str) -> Result<()> {
+    members
+        .iter()
+        .try_for_each(|number| hosts.until(*number, &holds(sql)))
+}
 
 /// The control node's copy of `packaging/ansible`.
 struct Control(PathBuf);
@@ -66,13 +90,20 @@ impl Control {
         command
     }
 
-    /// Runs the playbook with db4 as the application's host. Returns its output, and how many hosts have changed.
-    fn play(&self, hosts: &PackageHosts, options: &[&str]) -> Result<(String, usize)> {
-        let mut inventory = "[members]\n".to_owned();
-        for number in 1..=4 {
-            let init = hosts.host(number)?.init().context("the host is off")?;
-            inventory += if number == 4 { "[applications]\n" } else { "" };
-            inventory += &format!("db{number} ansible_host=process-{init}\n");
+    fn edit(&self, change: impl Fn(String) -> String) -> Result<()> {
+        let file = self.0.join("group.toml");
+        Ok(fs::write(&file, change(fs::read_to_string(&file)?))?)
+    }
+
+    /// Runs the playbook. Returns its output, and how many hosts have changed.
+    fn play(&self, hosts: &PackageHosts, members: &[usize], options: &[&str]) -> Result<(String, usize)> {
+        let mut inventory = String::new();
+        for (group, numbers) in [("members", members), ("applications", &[4])] {
+            inventory += &format!("[{group}]\n");
+            for number in numbers {
+                let init = hosts.host(*number)?.init().context("the host is off")?;
+                inventory += &format!("db{number} ansible_host=process-{init}\n");
+            }
         }
         fs::write(self.0.join("inventory"), inventory)?;
         let mut playbook = self.command("ansible-playbook");
@@ -87,29 +118,20 @@ impl Control {
     }
 }
 
-/// Fails unless the application writes through its router, and then finds so many rows.
-fn write_row(hosts: &PackageHosts, password: &str, rows: usize) -> Result<()> {
-    let psql = format!("PGPASSWORD={password} psql -XqAt -h 127.0.0.1 -p 6432 -U shop shop");
-    hosts.until(4, &format!("{psql} -c 'CREATE TABLE IF NOT EXISTS t (id int)'"))?;
-    let script = format!("{psql} -c 'INSERT INTO t VALUES (1)' -c 'SELECT count(*) FROM t'");
-    let found = hosts.run(4, POSTGRES, &script)?;
-    ensure_rows!(found == rows.to_string(), "{found} of {rows} rows");
-    Ok(())
-}
-
 fn role(stage: &Stage) -> Result<()> {
     let directory = stage.install.base.join("ansible_control");
     let _of_an_earlier_attempt = fs::remove_dir_all(&directory);
     let backups = directory.join("backups");
     fs::create_dir_all(&backups)?;
     let control = Control::new(&directory)?;
-    let mut hosts = PackageHosts::boot(stage, DEBIAN, &SUBNET, |host| {
+    let mut hosts = PackageHosts::boot(stage, DEBIAN, &ADDRESSES, |host| {
         host.share_writable(&backups, Path::new(BACKUPS));
         Ok(())
     })?;
     hosts.run(1, "root", &format!("chown postgres {BACKUPS}"))?;
-    let password = hosts.with_logs(make_and_change(stage, &control, &hosts))?;
+    let client = hosts.with_logs(make_and_change(stage, &control, &hosts))?;
 
+    hosts.run(2, POSTGRES, "pg_ha switchover n2")?;
     hosts.cut_power(1)?;
     hosts.renew(1)?.share_writable(&backups, Path::new(BACKUPS));
     hosts.power_on(&[1])?;
@@ -122,44 +144,48 @@ fn role(stage: &Stage) -> Result<()> {
             1,
             "a running group has a member",
         )?;
-        control.play(&hosts, &["--limit", "members"])?;
-        hosts.until(1, &holds(STREAMING))?;
-        write_row(&hosts, &password, 2)?;
-        trimmed_output(
-            control
-                .command("ansible-lint")
-                .args(["--offline", "playbook.yml"]),
-        )
-        .map(drop)
+        Group::of(stage, &hosts, client).under_load("a reinstalled host", &[1], || {
+            control.play(&hosts, FOUR, &[])?;
+            await_members(&hosts, FOUR)
+        })?;
+        let mut lint = control.command("ansible-lint");
+        trimmed_output(lint.args(["--offline", "playbook.yml"])).map(drop)
     };
     hosts.with_logs(steps())
 }
 
-/// Returns the application's password.
+/// Returns the line that makes a script the application.
 fn make_and_change(stage: &Stage, control: &Control, hosts: &PackageHosts) -> Result<String> {
     let started = Instant::now();
-    control.play(hosts, &[])?;
+    control.play(hosts, THREE, &[])?;
     stage.measured(format!(
-        "the first run took {:.0} s",
+        "the first run took {:.0} s, with the packages",
         started.elapsed().as_secs_f64()
     ));
-    hosts.until(2, &holds(STREAMING))?;
+    let group = Group::with_application(stage, hosts)?;
     let unit = "systemctl is-active postgresql@15-main; test -f /etc/systemd/system/postgresql@15-main.service.d/50-pg_ha.conf";
-    hosts.run_at_once(&[1, 2, 3], &format!("{unit}; test -f {DATA}.unused/PG_VERSION"))?;
-    let password = hosts.password("shop").context("no password was generated")?;
-    write_row(hosts, &password, 1)?;
-    let (said, changed) = control.play(hosts, &[])?;
+    hosts.run_at_once(THREE, &format!("{unit}; test -f {DATA}.unused/PG_VERSION"))?;
+    let (said, changed) = control.play(hosts, THREE, &[])?;
     ensure!(changed == 0, "the second run has changed something: {said}");
 
-    let file = control.0.join("group.toml");
-    fs::write(&file, fs::read_to_string(&file)?.replace("16MB", "24MB"))?;
-    let (said, changed) = control.play(hosts, &["--check", "--limit", "db2"])?;
+    control.edit(|text| text.replace("\"16MB\"", "\"24MB\"\nmax_connections = 120") + RULE)?;
+    let (said, changed) = control.play(hosts, THREE, &["--check", "--limit", "db2"])?;
     ensure!(
         changed == 1 && said.contains(r#"\"16MB\" -> \"24MB\""#),
         "check mode: {said}"
     );
     hosts.run(2, POSTGRES, &holds("SELECT current_setting('work_mem') = '16MB'"))?;
-    control.play(hosts, &["--limit", "db2"])?;
-    hosts.until(3, &holds("SELECT current_setting('work_mem') = '24MB'"))?;
-    Ok(password)
+    group.under_load("new parameters and a rule", THREE, || {
+        control.play(hosts, THREE, &[])?;
+        let sql = "SELECT current_setting('work_mem') = '24MB' AND current_setting('max_connections') = '120' \
+                     FROM pg_hba_file_rules WHERE 'report' = ANY (user_name)";
+        await_on_all(hosts, THREE, sql)
+    })?;
+
+    control.edit(|text| text + "\n[members.n4]\nhost = 'db5.example.com'\n")?;
+    group.under_load("a fourth member", &[], || {
+        control.play(hosts, FOUR, &[])?;
+        await_members(hosts, FOUR)
+    })?;
+    Ok(group.client)
 }

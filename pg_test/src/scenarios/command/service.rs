@@ -1,7 +1,7 @@
 //! Failure story: under systemd, a restart, a reboot or a package upgrade gives clients an error, or a server stays down.
 
 mod foreign_units;
-mod group;
+pub(super) mod group;
 mod hosts;
 mod in_place;
 mod outages;

@@ -22,11 +22,11 @@ pub(super) fn page(text: &str) -> Result<Page> {
     Page::parse(&text.replace("# on app1", &format!("# on db{APPLICATION}")))
 }
 
-pub(super) struct Group<'a> {
+pub(in super::super) struct Group<'a> {
     stage: &'a Stage,
     pub(super) hosts: &'a PackageHosts,
     /// A script's first line, which makes psql and pgbench the application.
-    pub(super) client: String,
+    pub(in super::super) client: String,
 }
 
 /// Runs `steps` on a new group whose third member is made by `pg_ha THIRD`.
@@ -47,16 +47,25 @@ impl<'a> Group<'a> {
         let mut router = page(include_str!("../../../../../docs/connect.md"))?;
         router.section(hosts, "Run the router")?;
         router.finish()?;
+        Self::with_application(stage, hosts)
+    }
+
+    /// A group that runs, with its router. Makes the application's tables.
+    pub(in super::super) fn with_application(stage: &'a Stage, hosts: &'a PackageHosts) -> Result<Self> {
         let client = application(hosts, "127.0.0.1")?.replace(" PGCONNECT_TIMEOUT=3", "");
         hosts.until(APPLICATION, &format!("{client}psql -c SELECT"))?;
         hosts.run(APPLICATION, POSTGRES, &format!("{client}pgbench -iq -I dtGp"))?;
-        let group = Self { stage, hosts, client };
+        let group = Self::of(stage, hosts, client);
         group.await_whole().map(|()| group)
+    }
+
+    pub(in super::super) fn of(stage: &'a Stage, hosts: &'a PackageHosts, client: String) -> Self {
+        Self { stage, hosts, client }
     }
 
     /// Waits until each member runs, and sees all three at work.
     pub(super) fn await_whole(&self) -> Result<()> {
-        let sql = "SELECT count(*) = 3 FROM ha.status WHERE state = 'streaming' OR state = 'running' AND role <> 'standby'";
+        let sql = "SELECT count(*) >= 3 FROM ha.status WHERE state = 'streaming' OR state = 'running' AND role <> 'standby'";
         MEMBERS
             .into_iter()
             .try_for_each(|number| self.hosts.until(number, &holds(sql)))
@@ -92,7 +101,7 @@ impl<'a> Group<'a> {
 
     /// Takes a step that restarts these members, under a load that never retries. Fails on a client's error, a lost commit
     /// or a failover, and reports the longest pause.
-    pub(super) fn under_load(
+    pub(in super::super) fn under_load(
         &self,
         what: &str,
         restarted: &[usize],
