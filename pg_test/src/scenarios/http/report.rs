@@ -2,6 +2,7 @@
 //! advice does not end the fault.
 
 mod faults;
+mod plans;
 mod views;
 
 use std::sync::Arc;
@@ -29,6 +30,18 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario::new("report_streams", STORY, |stage| run(stage, faults::STREAMS)).full_only(),
     Scenario::new("report_members", STORY, |stage| run(stage, faults::MEMBERS)).full_only(),
     Scenario::new("report_backups", STORY, |stage| run(stage, faults::BACKUPS)).full_only(),
+    Scenario::new("report_plans_streams", plans::STORY, |stage| {
+        plans::run(stage, faults::STREAMS)
+    })
+    .full_only(),
+    Scenario::new("report_plans_members", plans::STORY, |stage| {
+        plans::run(stage, faults::MEMBERS)
+    })
+    .full_only(),
+    Scenario::new("report_plans_backups", plans::STORY, |stage| {
+        plans::run(stage, faults::BACKUPS)
+    })
+    .full_only(),
     Scenario::new(
         "report_previous_release",
         "during a rolling upgrade, a member of either release misses a fault that the primary knows",

@@ -4,7 +4,7 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 
-use anyhow::Result;
+use anyhow::{Context, Result};
 use nix::sys::signal::Signal;
 
 use crate::harness::cluster::Cluster;
@@ -135,6 +135,14 @@ pub(super) const BACKUPS: &[Fault] = &[
     ),
 ];
 
+/// The primary of the first group.
+pub(super) fn first_primary(cluster: &Cluster) -> Result<&Node> {
+    let name = cluster
+        .node(1)?
+        .text("SELECT node_name FROM ha.status WHERE role = 'primary' AND group_name = 'n1'")?;
+    super::member(cluster, &name).context("the group has no primary")
+}
+
 /// One node writes a row that a constraint of the other refuses.
 fn break_rule(cluster: &Cluster, from: usize, to: usize) -> Result<()> {
     let rule = "ALTER TABLE t ADD CONSTRAINT positive CHECK (n > 0) NOT VALID";
@@ -143,14 +151,22 @@ fn break_rule(cluster: &Cluster, from: usize, to: usize) -> Result<()> {
 }
 
 fn drop_rule(cluster: &Cluster, on: usize) -> Result<()> {
-    cluster.node(on)?.exec("ALTER TABLE t DROP CONSTRAINT positive")
+    let node = if on == 1 {
+        first_primary(cluster)?
+    } else {
+        cluster.node(on)?
+    };
+    node.exec("ALTER TABLE t DROP CONSTRAINT IF EXISTS positive")
 }
 
 fn stop_on_error(cluster: &Cluster, from: usize, to: usize) -> Result<()> {
-    let subscriber = cluster.node(to)?;
-    subscriber.configure(&[("ha.exception_behaviour", "stop")])?;
-    subscriber.exec("SELECT pg_reload_conf()")?;
-    subscriber.eventually("SHOW ha.exception_behaviour", "stop")?;
+    // A standby may become the subscriber.
+    for number in if to == 1 { vec![1, 2] } else { vec![to] } {
+        let subscriber = cluster.node(number)?;
+        subscriber.configure(&[("ha.exception_behaviour", "stop")])?;
+        subscriber.exec("SELECT pg_reload_conf()")?;
+        subscriber.eventually("SHOW ha.exception_behaviour", "stop")?;
+    }
     break_rule(cluster, from, to)
 }
 
@@ -195,7 +211,7 @@ fn set_mode(cluster: &Cluster, directory: &str, mode: u32) -> Result<()> {
 
 fn switch_wal(cluster: &Cluster) -> Result<()> {
     let switch = "SELECT pg_logical_emit_message(false, 'test', ''), pg_switch_wal()";
-    cluster.node(1)?.exec(switch)
+    first_primary(cluster)?.exec(switch)
 }
 
 fn close_archive(cluster: &Cluster) -> Result<()> {
