@@ -2,72 +2,47 @@
 #![allow(unsafe_code)]
 
 use pgrx::itemptr::item_pointer_get_both;
-use pgrx::iter::{SetOfIterator, TableIterator};
+use pgrx::iter::SetOfIterator;
+use pgrx::pg_extern;
 use pgrx::pg_sys::ItemPointerData;
 use pgrx::pg_sys::Oid;
-use pgrx::{name, pg_extern};
 
 use super::arguments::{optional, required, text};
 use crate::logical::compare;
 use crate::pg::error::or_raise;
 use crate::pg::text::{Json, Name, Text, TextArray};
 
-#[pg_extern(sql = false)]
-fn compare_tables(
-    relation: Option<Oid>,
-    node_name: Option<Name>,
-) -> TableIterator<
-    'static,
-    (
-        name!(relation, Oid),
-        name!(node_name, Name),
-        name!(kind, Text),
-        name!(key, Option<Text>),
-        name!(local_row, Option<Text>),
-        name!(remote_row, Option<Text>),
-    ),
-> {
-    let batches = or_raise(compare::table_diff(relation, optional(node_name)));
-    TableIterator::new(batches.flat_map(or_raise).map(|row| {
+table_function! {
+    fn compare_tables(relation: Option<Oid>, node_name: Option<Name>) {
+        let batches = or_raise(compare::table_diff(relation, optional(node_name)));
+        for row in batches.flat_map(or_raise);
         let [local, remote] = row.rows.map(|row| row.map(Text));
         let kind = Text(row.kind.to_owned());
-        (
-            row.relation,
-            Name(row.node_name),
-            kind,
-            row.key.map(Text),
-            local,
-            remote,
-        )
-    }))
+        yield {
+            relation: Oid = row.relation,
+            node_name: Name = Name(row.node_name),
+            kind: Text = kind,
+            key: Option<Text> = row.key.map(Text),
+            local_row: Option<Text> = local,
+            remote_row: Option<Text> = remote,
+        }
+    }
 }
 
-#[pg_extern(sql = false)]
-fn repair_table(
-    relation: Option<Oid>,
-    source: Option<Name>,
-    dry_run: Option<bool>,
-) -> TableIterator<
-    'static,
-    (
-        name!(node_name, Name),
-        name!(key, Option<Text>),
-        name!(action, Text),
-    ),
-> {
-    let batches = or_raise(compare::repair::table_repair(
-        required("relation", relation),
-        optional(source),
-        required("dry_run", dry_run),
-    ));
-    let rows = batches.flat_map(or_raise);
-    TableIterator::new(rows.map(|row| {
-        (
-            Name(row.node_name),
-            row.key.map(Text),
-            Text(row.action.to_owned()),
-        )
-    }))
+table_function! {
+    fn repair_table(relation: Option<Oid>, source: Option<Name>, dry_run: Option<bool>) {
+        let batches = or_raise(compare::repair::table_repair(
+            required("relation", relation),
+            optional(source),
+            required("dry_run", dry_run),
+        ));
+        for row in batches.flat_map(or_raise);
+        yield {
+            node_name: Name = Name(row.node_name),
+            key: Option<Text> = row.key.map(Text),
+            action: Text = Text(row.action.to_owned()),
+        }
+    }
 }
 
 #[pg_extern(sql = false)]

@@ -1,9 +1,8 @@
 //! Merge rules, resolvers and the quarantine.
 #![allow(unsafe_code)]
 
-use pgrx::iter::TableIterator;
+use pgrx::pg_extern;
 use pgrx::pg_sys::Oid;
-use pgrx::{name, pg_extern};
 
 use super::arguments::{nonempty, optional, required, text};
 use crate::logical::apply::quarantine::commands;
@@ -41,15 +40,15 @@ fn note_rewrite(_relation: Oid) -> bool {
     true
 }
 
-#[pg_extern(sql = false)]
-fn exception_retry(
-    exception_id: Option<i64>,
-) -> TableIterator<'static, (name!(exception_id, i64), name!(ok, bool), name!(message, Text))> {
-    TableIterator::new(
-        or_raise(commands::exception_retry(exception_id))
-            .into_iter()
-            .map(|retried| (retried.exception_id, retried.ok, Text(retried.message))),
-    )
+table_function! {
+    fn exception_retry(exception_id: Option<i64>) {
+        for retried in or_raise(commands::exception_retry(exception_id));
+        yield {
+            exception_id: i64 = retried.exception_id,
+            ok: bool = retried.ok,
+            message: Text = Text(retried.message),
+        }
+    }
 }
 
 #[pg_extern(sql = false)]

@@ -4,9 +4,8 @@
 use std::sync::atomic::Ordering::Acquire;
 
 use pgrx::datum::Interval;
-use pgrx::iter::TableIterator;
 use pgrx::pg_sys::{self, Datum, FunctionCallInfo, Oid};
-use pgrx::{FromDatum, name, pg_extern, pg_guard};
+use pgrx::{FromDatum, pg_extern, pg_guard};
 
 use super::arguments::{duration, nonempty, required, text};
 use crate::group::fence::notifications;
@@ -38,28 +37,18 @@ fn write_set_of(relation: Oid) -> Option<Name> {
     write_sets::of(relation).map(|set| Name(set.name.clone()))
 }
 
-#[pg_extern(sql = false)]
-fn write_set_states() -> TableIterator<
-    'static,
-    (
-        name!(slot, i32),
-        name!(moves, i64),
-        name!(waiting, i32),
-        name!(blocked_by, Option<Text>),
-    ),
-> {
-    let sets = write_sets::all();
-    let rows = sets.iter().filter_map(|set| {
-        let slot = tokens::slot(set.slot)?;
-        let blocked_by = slot.blocked_by.read(|text| *text).to_option().map(Text);
-        Some((
-            set.slot as i32,
-            slot.arrivals.load(Acquire).cast_signed(),
-            slot.waiting.load(Acquire).cast_signed(),
-            blocked_by,
-        ))
-    });
-    TableIterator::new(rows.collect::<Vec<_>>())
+table_function! {
+    fn write_set_states() {
+        let sets = write_sets::all();
+        let slots = sets.iter().filter_map(|set| Some((set.slot, tokens::slot(set.slot)?)));
+        for (number, slot) in Vec::from_iter(slots);
+        yield {
+            slot: i32 = number as i32,
+            moves: i64 = slot.arrivals.load(Acquire).cast_signed(),
+            waiting: i32 = slot.waiting.load(Acquire).cast_signed(),
+            blocked_by: Option<Text> = slot.blocked_by.read(|text| *text).to_option().map(Text),
+        }
+    }
 }
 
 #[pg_extern(sql = false)]

@@ -1,8 +1,7 @@
 //! The schema mode and replicated DDL.
 #![allow(unsafe_code)]
 
-use pgrx::iter::TableIterator;
-use pgrx::{name, pg_extern};
+use pgrx::pg_extern;
 
 use super::arguments::{names, optional, text};
 use crate::logical::catalog::extensions;
@@ -47,19 +46,15 @@ fn ddl_request(request: Option<Text>) -> Text {
     Text(or_raise(cluster_ddl::ddl_request(&text("request", request))))
 }
 
-#[pg_extern(sql = false)]
-fn schema_diff(
-    node_name: Option<Name>,
-) -> TableIterator<
-    'static,
-    (
-        name!(node_name, Name),
-        name!(object, Text),
-        name!(difference, Text),
-    ),
-> {
-    let rows = or_raise(schema_diff::against_nodes(optional(node_name))).into_iter();
-    TableIterator::new(rows.map(|(node, found)| (Name(node), Text(found.object), Text(found.difference))))
+table_function! {
+    fn schema_diff(node_name: Option<Name>) {
+        for (node, found) in or_raise(schema_diff::against_nodes(optional(node_name)));
+        yield {
+            node_name: Name = Name(node),
+            object: Text = Text(found.object),
+            difference: Text = Text(found.difference),
+        }
+    }
 }
 
 #[pg_extern(sql = false)]

@@ -2,8 +2,7 @@
 #![allow(unsafe_code)]
 
 use pgrx::datum::TimestampWithTimeZone;
-use pgrx::iter::TableIterator;
-use pgrx::{name, pg_extern};
+use pgrx::pg_extern;
 
 use super::arguments::{connection_string, new_node_name, optional, region_name, required, text};
 use crate::doctor;
@@ -111,14 +110,14 @@ fn rejoin_with_consent(node_name: Option<Name>, discard: Option<bool>) -> Text {
     Text(or_raise(commands::rejoin(node_name, discard)))
 }
 
-#[pg_extern(sql = false)]
-fn explain_switchover(
-    target: Option<Name>,
-) -> TableIterator<'static, (name!(successor, Option<Name>), name!(obstacle, Option<Text>))> {
-    TableIterator::once(match or_raise(commands::explain_switchover(optional(target))) {
-        Ok(successor) => (Some(Name(successor)), None),
-        Err(obstacle) => (None, Some(Text(obstacle))),
-    })
+table_function! {
+    fn explain_switchover(target: Option<Name>) {
+        for decision in [or_raise(commands::explain_switchover(optional(target)))];
+        yield {
+            successor: Option<Name> = decision.clone().ok().map(Name),
+            obstacle: Option<Text> = decision.err().map(Text),
+        }
+    }
 }
 
 #[pg_extern(sql = false)]
@@ -127,77 +126,46 @@ fn config_set(option: Option<Text>, value: Option<Text>) {
     or_raise(changes::record(|| commands::config_set(option, value)));
 }
 
-#[pg_extern(sql = false)]
-fn config_read() -> TableIterator<
-    'static,
-    (
-        name!(option, Text),
-        name!(value, Option<Text>),
-        name!(default_value, Text),
-        name!(description, Text),
-    ),
-> {
-    TableIterator::new(or_raise(commands::config_read()).into_iter().map(
-        |(option, value, default, description)| {
-            (Text(option), value.map(Text), Text(default), Text(description))
-        },
-    ))
+table_function! {
+    fn config_read() {
+        for (option, value, default, description) in or_raise(commands::config_read());
+        yield {
+            option: Text = Text(option),
+            value: Option<Text> = value.map(Text),
+            default_value: Text = Text(default),
+            description: Text = Text(description),
+        }
+    }
 }
 
-#[pg_extern(sql = false)]
-fn history_read() -> TableIterator<
-    'static,
-    (
-        name!(epoch, i64),
-        name!(node_name, Name),
-        name!(timeline, i32),
-        name!(start_lsn, i64),
-        name!(started_at, Option<TimestampWithTimeZone>),
-        name!(reason, Text),
-        name!(generation, i32),
-    ),
-> {
-    TableIterator::new(or_raise(commands::history_read()).into_iter().map(|row| {
-        (
-            row.epoch,
-            Name(row.node_name),
-            row.timeline,
-            row.start_lsn.cast_signed(),
-            TimestampWithTimeZone::try_from(row.started_at).ok(),
-            Text(row.reason),
-            row.generation,
-        )
-    }))
+table_function! {
+    fn history_read() {
+        for row in or_raise(commands::history_read());
+        yield {
+            epoch: i64 = row.epoch,
+            node_name: Name = Name(row.node_name),
+            timeline: i32 = row.timeline,
+            start_lsn: i64 = row.start_lsn.cast_signed(),
+            started_at: Option<TimestampWithTimeZone> = TimestampWithTimeZone::try_from(row.started_at).ok(),
+            reason: Text = Text(row.reason),
+            generation: i32 = row.generation,
+        }
+    }
 }
 
-#[pg_extern(sql = false)]
-fn explain_failover() -> TableIterator<
-    'static,
-    (
-        name!(node_name, Name),
-        name!(eligible, bool),
-        name!(reason, Text),
-        name!(timeline, Option<i32>),
-        name!(flush_lsn, Option<i64>),
-        name!(bytes_behind, Option<i64>),
-        name!(priority, i32),
-    ),
-> {
-    TableIterator::new(
-        or_raise(doctor::group::explain_failover())
-            .into_iter()
-            .map(|row| {
-                (
-                    Name(row.node_name),
-                    row.eligible,
-                    Text(row.reason),
-                    row.timeline,
-                    row.flush_lsn.map(u64::cast_signed),
-                    row.bytes_behind,
-                    row.priority,
-                )
-            }),
-    )
+table_function! {
+    fn explain_failover() {
+        for row in or_raise(doctor::group::explain_failover());
+        yield {
+            node_name: Name = Name(row.node_name),
+            eligible: bool = row.eligible,
+            reason: Text = Text(row.reason),
+            timeline: Option<i32> = row.timeline,
+            flush_lsn: Option<i64> = row.flush_lsn.map(u64::cast_signed),
+            bytes_behind: Option<i64> = row.bytes_behind,
+            priority: i32 = row.priority,
+        }
+    }
 }
 
 #[pg_extern(sql = false)]
@@ -206,19 +174,15 @@ fn parameter_set(name: Option<Text>, value: Option<Text>) {
     or_raise(changes::record(|| parameters::set(&name, optional(value))));
 }
 
-#[pg_extern(sql = false)]
-fn parameters_read() -> TableIterator<
-    'static,
-    (
-        name!(name, Text),
-        name!(value, Text),
-        name!(requires_restart, bool),
-    ),
-> {
-    let rows = parameters::rows().into_iter();
-    TableIterator::new(
-        rows.map(|(name, value, requires_restart)| (Text(name), Text(value), requires_restart)),
-    )
+table_function! {
+    fn parameters_read() {
+        for (name, value, requires_restart) in parameters::rows();
+        yield {
+            name: Text = Text(name),
+            value: Text = Text(value),
+            requires_restart: bool = requires_restart,
+        }
+    }
 }
 
 #[pg_extern(sql = false)]
@@ -245,24 +209,16 @@ fn restart_cancel() -> bool {
     or_raise(restart::cancel())
 }
 
-#[pg_extern(sql = false)]
-fn restart_states() -> TableIterator<
-    'static,
-    (
-        name!(position, i32),
-        name!(node_name, Option<Name>),
-        name!(state, Text),
-        name!(detail, Option<Text>),
-        name!(requested_at, Option<TimestampWithTimeZone>),
-    ),
-> {
-    TableIterator::new((1..).zip(restart::rows()).map(|(position, row)| {
-        (
-            position,
-            row.node_name.map(Name),
-            Text(row.state.to_owned()),
-            row.detail.map(Text),
-            TimestampWithTimeZone::try_from(row.requested_at).ok(),
-        )
-    }))
+table_function! {
+    fn restart_states() {
+        for (position, row) in (1..).zip(restart::rows());
+        yield {
+            position: i32 = position,
+            node_name: Option<Name> = row.node_name.map(Name),
+            state: Text = Text(row.state.to_owned()),
+            detail: Option<Text> = row.detail.map(Text),
+            requested_at: Option<TimestampWithTimeZone> =
+                TimestampWithTimeZone::try_from(row.requested_at).ok(),
+        }
+    }
 }

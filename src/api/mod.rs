@@ -6,6 +6,9 @@
     reason = "pg_extern reads the columns from the signature itself"
 )]
 
+#[macro_use]
+mod table_function;
+
 mod arguments;
 mod backup;
 mod compare;

@@ -1,8 +1,7 @@
 //! Nodes.
 #![allow(unsafe_code)]
 
-use pgrx::iter::TableIterator;
-use pgrx::{JsonB, name, pg_extern};
+use pgrx::{JsonB, pg_extern};
 
 use super::arguments::{connection_string, new_node_name, optional, region_name, required, text};
 use crate::doctor;
@@ -76,29 +75,19 @@ fn node_set_with_consent(
     }));
 }
 
-#[pg_extern(sql = false)]
-fn node_info() -> TableIterator<
-    'static,
-    (
-        name!(node_id, i32),
-        name!(node_name, Name),
-        name!(group_name, Name),
-        name!(system_identifier, Text),
-        name!(dbname, Name),
-        name!(extension_version, Text),
-        name!(protocol_version, i32),
-    ),
-> {
-    let info = or_raise(node::node_info());
-    TableIterator::once((
-        info.node.node_id,
-        Name(info.node.node_name),
-        Name(info.node.group_name),
-        Text(info.node.system_identifier),
-        Name(info.dbname),
-        Text(info.extension_version),
-        info.protocol_version,
-    ))
+table_function! {
+    fn node_info() {
+        for info in [or_raise(node::node_info())];
+        yield {
+            node_id: i32 = info.node.node_id,
+            node_name: Name = Name(info.node.node_name),
+            group_name: Name = Name(info.node.group_name),
+            system_identifier: Text = Text(info.node.system_identifier),
+            dbname: Name = Name(info.dbname),
+            extension_version: Text = Text(info.extension_version),
+            protocol_version: i32 = info.protocol_version,
+        }
+    }
 }
 
 #[pg_extern(sql = false)]
@@ -150,15 +139,13 @@ fn dormancy_step(request: Option<Text>) -> Text {
     Text(or_raise(step::respond(&text("request", request))))
 }
 
-#[pg_extern(sql = false)]
-fn explain_join() -> TableIterator<
-    'static,
-    (
-        name!(effect, Text),
-        name!(description, Text),
-        name!(object, Option<Text>),
-    ),
-> {
-    let rows = or_raise(explain::join()).into_iter();
-    TableIterator::new(rows.map(|row| (Text(row.effect), Text(row.description), row.object.map(Text))))
+table_function! {
+    fn explain_join() {
+        for row in or_raise(explain::join());
+        yield {
+            effect: Text = Text(row.effect),
+            description: Text = Text(row.description),
+            object: Option<Text> = row.object.map(Text),
+        }
+    }
 }

@@ -1,9 +1,8 @@
 //! Replication sets.
 #![allow(unsafe_code)]
 
-use pgrx::iter::TableIterator;
+use pgrx::pg_extern;
 use pgrx::pg_sys::Oid;
-use pgrx::{name, pg_extern};
 
 use super::arguments::{names, nonempty, optional, required, text};
 use crate::logical::catalog::repsets::Actions;
@@ -85,27 +84,19 @@ fn repset_add_table(
     }))
 }
 
-#[pg_extern(sql = false)]
-fn repset_add_tables(
-    set_name: Option<Name>,
-    pattern: Option<Text>,
-) -> TableIterator<
-    'static,
-    (
-        name!(relation, Oid),
-        name!(set_name, Option<Name>),
-        name!(reason, Text),
-    ),
-> {
-    let path = server::search_path();
-    let outcomes = or_raise(search_path::with_fixed(|| {
-        tables::repset_add_tables(&nonempty("set_name", set_name), &text("pattern", pattern), &path)
-    }));
-    TableIterator::new(
-        outcomes
-            .into_iter()
-            .map(|outcome| (outcome.relation, outcome.set_name.map(Name), Text(outcome.reason))),
-    )
+table_function! {
+    fn repset_add_tables(set_name: Option<Name>, pattern: Option<Text>) {
+        let path = server::search_path();
+        let outcomes = or_raise(search_path::with_fixed(|| {
+            tables::repset_add_tables(&nonempty("set_name", set_name), &text("pattern", pattern), &path)
+        }));
+        for outcome in outcomes;
+        yield {
+            relation: Oid = outcome.relation,
+            set_name: Option<Name> = outcome.set_name.map(Name),
+            reason: Text = Text(outcome.reason),
+        }
+    }
 }
 
 #[pg_extern(sql = false)]

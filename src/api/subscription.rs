@@ -2,9 +2,8 @@
 #![allow(unsafe_code)]
 
 use pgrx::datum::{Interval, TimestampWithTimeZone};
-use pgrx::iter::TableIterator;
+use pgrx::pg_extern;
 use pgrx::pg_sys::Oid;
-use pgrx::{name, pg_extern};
 
 use super::arguments::{connection_string, duration, interval_length, names, nonempty, required, text};
 use crate::logical::output::origin_progress;
@@ -124,35 +123,18 @@ fn sub_wait_for_sync(subscription_name: Option<Name>, timeout: Option<Interval>)
     ))
 }
 
-#[pg_extern(sql = false)]
-fn asked_row(
-    relation: Text,
-    column_names: TextArray,
-    key_names: TextArray,
-    key_values: TextArray,
-) -> TableIterator<
-    'static,
-    (
-        name!(values, Vec<Option<Vec<u8>>>),
-        name!(writer, Option<Text>),
-        name!(root, Oid),
-        name!(committed_at, Option<TimestampWithTimeZone>),
-        name!(origin, Option<Oid>),
-    ),
-> {
-    let (row, root) = or_raise(fetch_row::asked_row(
-        &relation.0,
-        &column_names.present(),
-        key_names.present(),
-        key_values.present(),
-    ));
-    TableIterator::once((
-        row.values,
-        row.writer.map(Text),
-        root,
-        row.committed_at,
-        row.origin,
-    ))
+table_function! {
+    fn asked_row(relation: Text, column_names: TextArray, key_names: TextArray, key_values: TextArray) {
+        let (columns, keys, values) = (column_names.present(), key_names.present(), key_values.present());
+        for (row, root) in [or_raise(fetch_row::asked_row(&relation.0, &columns, keys, values))];
+        yield {
+            values: Vec<Option<Vec<u8>>> = row.values,
+            writer: Option<Text> = row.writer.map(Text),
+            root: Oid = root,
+            committed_at: Option<TimestampWithTimeZone> = row.committed_at,
+            origin: Option<Oid> = row.origin,
+        }
+    }
 }
 
 #[pg_extern(sql = false)]
@@ -160,12 +142,13 @@ fn clock_floor() -> i64 {
     crate::logical::clock::built_floor()
 }
 
-#[pg_extern(sql = false)]
-fn applied_after(start: i64) -> TableIterator<'static, (name!(roident, i32), name!(lsn, i64))> {
-    let found = or_raise(origin_progress::all(start.cast_unsigned()));
-    TableIterator::new(
-        found
-            .into_iter()
-            .map(|(origin, lsn)| (i32::from(origin), lsn.cast_signed())),
-    )
+table_function! {
+    fn applied_after(start: i64) {
+        let found = or_raise(origin_progress::all(start.cast_unsigned()));
+        for (origin, lsn) in found;
+        yield {
+            roident: i32 = i32::from(origin),
+            lsn: i64 = lsn.cast_signed(),
+        }
+    }
 }
