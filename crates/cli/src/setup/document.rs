@@ -18,6 +18,10 @@ use crate::terminal::error::{Context, Error, Result};
 /// The methods of `pg_hba.conf` for other hosts, in any supported version.
 const METHODS: &str = "trust reject scram-sha-256 md5 password gss sspi ident ldap radius cert pam bsd oauth";
 
+/// The units of PostgreSQL's intervals up to a year.
+const INTERVAL_WORDS: &str = "s sec secs second seconds m min mins minute minutes h hr hrs hour hours d day days w week weeks \
+                              mon mons month months y yr yrs year years ms millisecond milliseconds us microsecond microseconds";
+
 /// A new server's lines of `postgresql.auto.conf`. A name without a value has none.
 pub(crate) type Parameters = Vec<(String, Option<String>)>;
 
@@ -118,10 +122,22 @@ fn slip(key: &Key, given: &str) -> Option<String> {
             given.parse::<Schedule>().err()?.to_string()
         }
         (Key::Backup(_), "retention") if given.parse::<f64>().is_ok() => "it has no unit".to_owned(),
+        (Key::Backup(_), "retention") if !given.starts_with('P') => {
+            let mut words = given.split(|letter: char| !letter.is_alphabetic());
+            let is_unit = |word: &str| INTERVAL_WORDS.split(' ').any(|it| it.eq_ignore_ascii_case(word));
+            let unknown = words.find(|word| !word.is_empty() && !is_unit(word))?;
+            format!("\"{unknown}\" is no unit of time, such as days or weeks")
+        }
         (Key::Member { .. }, "priority" | "weight")
             if !given.parse().is_ok_and(|number: u32| number <= 1000) =>
         {
             "it is no integer from 0 to 1000".to_owned()
+        }
+        (Key::Member { .. }, _)
+            if key.default_value().is_some_and(|it| it == "off")
+                && pg_ha_config::value::boolean(given).is_none() =>
+        {
+            "it is neither true nor false".to_owned()
         }
         _ => return None,
     };
@@ -238,6 +254,8 @@ mod tests {
         for (name, good, bad) in [
             ("backup.schedule", "@daily", "daily"),
             ("backup.retention", "14 days", "14"),
+            ("backup.retention", "1 Week 2d", "14 dys"),
+            ("members.n1.nosync", "yes", "ja"),
             ("group.sync_policy", "quorum", "qourum"),
             ("members.n1.priority", "1000", "1001"),
         ] {

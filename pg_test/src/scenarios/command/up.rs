@@ -262,6 +262,7 @@ fn refusals(stage: &Stage) -> Result<()> {
         ("jit = 'maybe'", "line 8"),
         ("listen_addresses = '*'", "line 8"),
         ("[backup]\nlocation = '/no/such/place'", "line 9"),
+        (&format!("{backups}\nretention = '30 dys'"), "line 10"),
     ] {
         write(&user, "bad.toml", &["n1"], rest)?;
         refused(&mut up(&user, "n1", "bad.toml", &[]), 1, cause)?;
