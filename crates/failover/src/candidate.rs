@@ -358,6 +358,9 @@ impl FailoverView<'_> {
             .filter(|(_, end)| self.lag_allowed(*end, best))
             .filter(|(_, end)| self.can_reach(*end, best))
             .collect();
+        // The primary of a switchover may be back in time, and is waited for if the majority needs its vote.
+        let last = self.state.history.last().map(|row| row.node);
+        let leaving = last.filter(|_| clean.is_some() && wanted.is_none());
         let rank = |member: &Member, end: WalEnd| {
             (
                 self.failures.get(&member.id.node).copied().unwrap_or(0),
@@ -366,6 +369,7 @@ impl FailoverView<'_> {
                 self.shortfall_under(member.id.node, None)
                     .is_some_and(|shortfall| shortfall.stops),
                 self.impairments.contains_key(&member.id.node),
+                leaving == Some(member.id.node),
                 // It would have to switch timelines while it fetches the rest.
                 end.timeline != best.timeline,
                 self.preference(member),
@@ -377,10 +381,9 @@ impl FailoverView<'_> {
             )
         };
         candidates.sort_by_key(|(member, end)| rank(member, *end));
-        let needless = candidates
-            .first()
-            .and_then(|(member, _)| self.needless_report(member.id.node));
-        self.check_grace_period(wanted, needless)?;
+        let first = candidates.first().map(|(member, _)| member.id.node);
+        let needless = first.and_then(|node| self.needless_report(node));
+        self.check_grace_period(wanted, needless, leaving.is_some() && first == leaving)?;
         let (member, end) = *candidates.first().ok_or(Obstacle::NoneEligible)?;
         let node = member.id.node;
         let holder = self
@@ -485,11 +488,17 @@ impl FailoverView<'_> {
         known.lsn.bytes_since(common) <= self.state.settings.maximum_lag
     }
 
-    /// Waits for live members that are about to report, since they may be better candidates.
-    fn check_grace_period(&self, wanted: Option<NodeId>, needless: Option<NodeId>) -> Result<(), Obstacle> {
+    /// Waits for live members that are about to report, since they may be better candidates. `wants_any`: a switchover
+    /// would otherwise end with the same primary.
+    fn check_grace_period(
+        &self,
+        wanted: Option<NodeId>,
+        needless: Option<NodeId>,
+        wants_any: bool,
+    ) -> Result<(), Obstacle> {
         let heartbeat = self.state.settings.heartbeat_interval;
         let grace_end = |node: NodeId| {
-            let beats = if wanted == Some(node) { 40 } else { 4 };
+            let beats = if wants_any || wanted == Some(node) { 40 } else { 4 };
             self.since.saturating_add(Millis(heartbeat.0 * beats))
         };
         self.state

@@ -246,6 +246,37 @@ fn a_switchover_waits_for_the_old_primary_only_if_commits_or_wal_depend_on_it() 
 }
 
 #[test]
+fn a_switchover_without_a_name_does_not_end_with_the_old_primary() {
+    let group = [member(1, "", 200), member(2, "", 100)];
+    let end = WalEnd {
+        timeline: Timeline(1),
+        lsn: Lsn(400),
+    };
+    let vacant = PrimaryState::Vacant {
+        clean: Some(end),
+        wanted: None,
+    };
+    let choice = |has_reported: bool| {
+        with_view(&group, vacant.clone(), &[], |view| {
+            let mut heard = view.peers.clone();
+            heard.insert(node(1), heard[&node(2)].clone());
+            let standby = &mut heard.get_mut(&node(2)).unwrap().status;
+            standby.report = standby.report.filter(|_| has_reported);
+            let view = FailoverView {
+                peers: &heard,
+                ..*view
+            };
+            view.choose().map(|command| match command {
+                Command::Choose { node, .. } => node,
+                other => panic!("{other:?}"),
+            })
+        })
+    };
+    assert_eq!(choice(true), Ok(node(2)));
+    assert!(matches!(choice(false), Err(Obstacle::Grace { .. })));
+}
+
+#[test]
 fn under_sync_strict_a_member_that_keeps_a_standby_is_preferred() {
     let mut group = [member(1, "", 100), member(2, "", 200), member(3, "", 100)];
     group[2].1.nosync = true;

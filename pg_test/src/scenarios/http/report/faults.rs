@@ -130,7 +130,7 @@ pub(super) const BACKUPS: &[Fault] = &[
     ),
     fault(
         "the primary has crashed, and its standby may not take over",
-        |all| all.node(1)?.exec("SELECT ha.node_set('n2', 'priority', '0')").and_then(|()| all.node(1)?.kill_server()),
+        |all| all.node(1)?.exec("SELECT ha.node_set('n2', 'priority', '0', force => true)").and_then(|()| all.node(1)?.kill_server()),
         &[("no_primary", "REFUSED: the primary n1 is unreachable")],
     ),
 ];
