@@ -84,10 +84,11 @@ pub(super) fn upgrade(stage: &Stage, release: &str) -> Result<()> {
         check_database(&regions, database, last, rounds * regions.len())?;
     }
 
-    ensure!(
-        certificate_of(single)? == certificate,
-        "the upgrade has replaced a certificate"
-    );
+    // The former key is in the backups.
+    wait::until("the member has a new key", TIMEOUT, || {
+        let is_new = certificate_of(single)? != certificate;
+        Ok(Probe::when(is_new, "it has its former certificate"))
+    })?;
     renew_certificates(&regions, &root)?;
     // This restores the old version's backup, and replays the WAL of both versions.
     run_job(group.primary()?, &format!("ha.backup_verify({backup})"))?;
