@@ -1,6 +1,8 @@
 //! The backup benchmark (`--parts backup`): the driver `directory` against pgBackRest with the same compression, on a
 //! primary with one standby and pgbench's tables.
 
+pub(super) mod shapes;
+
 use std::path::PathBuf;
 use std::process::Command;
 use std::time::{Duration, Instant};
@@ -16,10 +18,9 @@ use testkit::instance::{Instance, free_port};
 use testkit::server;
 
 use super::figures::{Row, Samples, section};
-use super::mesh::LIMIT;
 use super::report::{Page, Section};
 use super::site::Rounds;
-use super::{DATABASE, Site, cpu};
+use super::{DATABASE, LIMIT, Site, cpu};
 
 const SCALE: usize = 50;
 const TABLES: usize = 2000;
@@ -42,13 +43,13 @@ struct Bench<'a> {
     primary: &'a Instance,
 }
 
-pub(super) fn run(site: &Site<'_>) -> Result<Section> {
+/// A primary that archives, and its standby.
+fn start_group(site: &Site<'_>, step: &mut Step) -> Result<Group> {
     apt::install(&["pgbackrest", "age"])?;
     let location = MemberLocation {
         user: site.user.clone(),
         address: None,
     };
-    let mut step = Step::begin("backups");
     let group = Group::start(
         &site.prefix.bin,
         &vec![location; 2],
@@ -65,6 +66,13 @@ pub(super) fn run(site: &Site<'_>) -> Result<Section> {
         "SELECT bool_and(state = 'done') AND current_setting('archive_mode') = 'on' FROM ha.status_restart";
     primary.wait_for(DATABASE, "the restart", restarted, LIMIT)?;
     group.wait_until_complete(LIMIT)?;
+    Ok(group)
+}
+
+pub(super) fn run(site: &Site<'_>) -> Result<Section> {
+    let mut step = Step::begin("backups");
+    let group = start_group(site, &mut step)?;
+    let primary = group.members.first().context("a group has members")?;
     let bench = Bench { site, primary };
     step.progress("restores");
     let empty = bench.restores(&[])?;
@@ -188,17 +196,22 @@ impl Bench<'_> {
         self.primary.wait_for(DATABASE, "the archive", &archived, LIMIT)
     }
 
-    /// The seconds of the load, until its WAL is archived.
-    fn load(&self) -> Result<[f64; 1]> {
+    /// Makes pgbench's tables.
+    fn initialize(&self, scale: usize) -> Result<()> {
         let mut pgbench = self.primary.client("pgbench");
         pgbench.args([
             "--initialize",
             "--quiet",
             "--init-steps=dtGvp",
-            &format!("--scale={}", self.site.size(SCALE)),
+            &format!("--scale={}", self.site.size(scale)),
             DATABASE,
         ]);
-        let load = timed(|| run_command(&mut pgbench).map(drop))?;
+        run_command(&mut pgbench).map(drop)
+    }
+
+    /// The seconds of the load, until its WAL is archived.
+    fn load(&self) -> Result<[f64; 1]> {
+        let load = timed(|| self.initialize(SCALE))?;
         let behind = timed(|| self.wait_for_archive())?;
         self.checkpoint()?;
         Ok([load + behind])
@@ -292,10 +305,14 @@ impl Bench<'_> {
         Ok([bytes / 1_048_576.0, seconds])
     }
 
+    fn has_blocks(&self) -> Result<bool> {
+        let help = devkit::process::trimmed_output(self.site.user.command(PEER).args(["help", "backup"]))?;
+        Ok(help.contains("--repo-block"))
+    }
+
     /// A full backup, and one on each of six days. None if pgBackRest has no blocks.
     fn days(&self, site: &Site<'_>) -> Result<Vec<Row>> {
-        let help = devkit::process::trimmed_output(self.site.user.command(PEER).args(["help", "backup"]))?;
-        if !help.contains("--repo-block") {
+        if !self.has_blocks()? {
             return Ok(Vec::new());
         }
         let [first, cpu, all, restore, parallel] = site.alternate(DRIVERS, |driver, _| {

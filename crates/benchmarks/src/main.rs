@@ -100,6 +100,8 @@ const PARTS: &[(&str, Part)] = &[
     ("plans", |site, _| router::plans::run(site)),
     ("logins", |site, _| router::logins::run(site)),
     ("backup", |site, _| backup::run(site)),
+    ("backup_shapes", |site, _| backup::shapes::run(site)),
+    ("backup_large", |site, _| backup::shapes::large(site)),
     ("drain", drain::run),
     ("latency", latency::run),
     ("copy", copy::run),
