@@ -1,6 +1,5 @@
 //! Checks that the members of the local group advance, and that its primary completes commits.
 
-use pg_ha_failover::BLOCKED_PORT;
 use pg_ha_failover::commits::CommitNotice;
 use pg_ha_model::report::Fault;
 
@@ -20,7 +19,7 @@ pub(super) fn of_member(name: &str, row: &NodeRow) -> Option<Check> {
     let reason = row.last_error.as_deref()?;
     let is_primary = row.role == "primary";
     let (state, wanted, hint) = if row.state == "failing" {
-        let advice = if reason == BLOCKED_PORT {
+        let advice = if row.faults.has(Fault::BlockedPort) {
             "Check the firewalls on the way to its port, and that its address has not changed."
         } else {
             "Its server log has the details. Check its disk, its memory and its limits on files and processes."

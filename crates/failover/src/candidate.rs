@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use pg_ha_model::group::{Command, GroupState, Member, MemberKind, PrimaryState, Restored, SyncRule, WalEnd};
 use pg_ha_model::marker;
-use pg_ha_model::report::Ineligibility;
+use pg_ha_model::report::{Effects, Ineligibility, Shortfall};
 use pg_ha_model::{Lsn, Millis, NodeId, Timeline};
 
 use crate::blocked_port::Ports;
@@ -14,7 +14,7 @@ use crate::message::{PositionReport, Status};
 use crate::progress::{Progress, describe_stall};
 use crate::rejoin::is_in_history;
 use crate::state_table::Condition;
-use crate::sync_set::{self, Shortfall};
+use crate::sync_set;
 
 /// Replaying this many bytes takes seconds. Smaller differences do not affect the ranking.
 const LONG_REPLAY: u64 = 256 << 20;
@@ -76,6 +76,8 @@ pub struct Explanation {
     pub obstacle: Option<Ineligibility>,
     /// Its place among members that are equally fit: the least comes first.
     pub preference: (bool, bool, std::cmp::Reverse<u32>, bool),
+    /// What would follow.
+    pub effects: Effects,
     /// Why, or why not.
     pub reason: String,
     /// Its timeline, where it is known.
@@ -640,12 +642,17 @@ impl FailoverView<'_> {
                 let node = member.id.node;
                 let end = self.peers.get(&node).and_then(|peer| peer.status.end);
                 let eligibility = self.eligibility(member, primary);
+                let effects = Effects {
+                    loses_slots: eligibility.is_ok() && !self.has_slot_copies(node),
+                    ..self.commits_under(member)
+                };
                 Explanation {
                     node,
                     eligible: eligibility.is_ok(),
                     obstacle: eligibility.as_ref().err().map(|(obstacle, _)| *obstacle),
                     preference: self.preference(member),
-                    reason: eligibility.unwrap_or_else(|(_, why)| why) + &self.describe_commits_under(member),
+                    reason: eligibility.unwrap_or_else(|(_, why)| why) + &describe_commits(&effects),
+                    effects,
                     timeline: end.map(|end| end.timeline),
                     flush: end.map(|end| end.lsn),
                     bytes_behind: end.map(|end| known.lsn.bytes_since(end.lsn)),
@@ -655,20 +662,18 @@ impl FailoverView<'_> {
             .collect()
     }
 
-    /// The end of a standby's reason, if the sync settings would stop or weaken its commits.
-    fn describe_commits_under(&self, member: &Member) -> String {
+    /// How the sync settings would stop or weaken a standby's commits.
+    fn commits_under(&self, member: &Member) -> Effects {
         let (node, primary) = (member.id.node, self.state.primary());
         if member.kind == MemberKind::Witness || primary == Some(node) || !self.is_fresh(node) {
-            return String::new();
+            return Effects::default();
         }
-        let stop = || {
-            self.shortfall_under(node, primary)
-                .filter(|shortfall| shortfall.stops)
-        };
-        match (self.shortfall_after_switchover(node), stop()) {
-            (Some(shortfall), _) => format!("{AFTER_ANY_CHANGE}{}", shortfall.text),
-            (None, Some(shortfall)) => format!("{AFTER_FAILOVER}{}", shortfall.text),
-            (None, None) => String::new(),
+        let after_switchover = self.shortfall_after_switchover(node);
+        let after_failover = self.shortfall_under(node, primary);
+        Effects {
+            after_failover: after_failover.filter(|shortfall| shortfall.stops && after_switchover.is_none()),
+            after_switchover,
+            loses_slots: false,
         }
     }
 
@@ -788,6 +793,15 @@ impl FailoverView<'_> {
             ""
         };
         Ok(format!("it could become primary{slots}{damage}"))
+    }
+}
+
+/// The end of a standby's reason.
+fn describe_commits(effects: &Effects) -> String {
+    match (&effects.after_switchover, &effects.after_failover) {
+        (Some(shortfall), _) => format!("{AFTER_ANY_CHANGE}{}", shortfall.text),
+        (None, Some(shortfall)) => format!("{AFTER_FAILOVER}{}", shortfall.text),
+        (None, None) => String::new(),
     }
 }
 

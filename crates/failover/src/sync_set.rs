@@ -11,6 +11,7 @@ use pg_ha_model::group::{
     FailoverScope, GroupState, Member, PrimaryState, RestoreAttempt, SyncPolicy, SyncRegion, SyncRule,
 };
 use pg_ha_model::marker::COMMITS_STOP;
+use pg_ha_model::report::Shortfall;
 use pg_ha_model::{Lsn, NodeId, text};
 
 use crate::lease::is_sole_voter;
@@ -168,15 +169,6 @@ pub(crate) fn awaits_first_standby(state: &GroupState, primary: NodeId) -> bool 
     is_sole_voter(state, primary)
         && state.detached.is_empty()
         && others.all(|node| !state.is_remote(*node) && !state.is_reporting(*node))
-}
-
-/// A primary has fewer standbys than the settings ask for.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Shortfall {
-    /// Commits stop. Otherwise they go on without the missing copies.
-    pub(crate) stops: bool,
-    /// A clause that says so, and names the settings.
-    pub(crate) text: String,
 }
 
 /// What to do when commits stop.

@@ -129,6 +129,7 @@ fn candidates(local: &LocalMember, state: &GroupState) -> Vec<Candidate> {
     let candidates = rows.into_iter().map(|row| Candidate {
         name: name_of(state, row.node),
         obstacle: row.obstacle,
+        effects: row.effects,
     });
     candidates.collect()
 }

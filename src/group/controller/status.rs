@@ -249,6 +249,8 @@ fn faults(input: &StatusInput<'_>, member: &Member, status: Option<&MemberStatus
         Fault::TooOld,
         input.too_old.contains_key(&member.id) && input.errors.contains_key(&node),
     );
+    let is_blocked = input.rules.has_blocked_port(node);
+    faults.note(Fault::BlockedPort, is_blocked && is_reachable(input, member));
     let Some(status) = status else { return faults };
     let is_stalled =
         input.rules.stall(node).is_some() && status.state != "delayed" && is_reachable(input, member);

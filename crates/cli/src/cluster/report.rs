@@ -1,8 +1,9 @@
 //! The connected member's `ha.report()`.
 
+use pg_ha_failover::candidate::{AFTER_ANY_CHANGE, AFTER_FAILOVER, WITHOUT_SLOTS};
 use pg_ha_failover::slots::CANNOT_CONTINUE;
 use pg_ha_model::marker;
-use pg_ha_model::report::{Fault, Report};
+use pg_ha_model::report::{Candidate, Effects, Fault, Ineligibility, Report, Shortfall};
 
 use super::connection::Connection;
 use super::release::stored_catalog_has;
@@ -32,4 +33,24 @@ pub(crate) fn faults_in(last_error: &str) -> Vec<Fault> {
         .into_iter()
         .filter(|(marker, _)| last_error.contains(marker));
     found.map(|(_, fault)| fault).collect()
+}
+
+/// A candidate by its reason in `ha.explain_failover()`, where the catalog is of `Release::PREVIOUS`. Of the obstacles, it has
+/// only the pause.
+pub(crate) fn candidate_in(name: &str, reason: &str) -> Candidate {
+    let shortfall = |start: &str| {
+        reason.split_once(start).map(|(_, text)| Shortfall {
+            stops: text.starts_with(marker::COMMITS_STOP),
+            text: text.to_owned(),
+        })
+    };
+    Candidate {
+        name: name.to_owned(),
+        obstacle: reason.contains(marker::PAUSED).then_some(Ineligibility::Paused),
+        effects: Effects {
+            loses_slots: reason.contains(WITHOUT_SLOTS),
+            after_switchover: shortfall(AFTER_ANY_CHANGE),
+            after_failover: shortfall(AFTER_FAILOVER),
+        },
+    }
 }

@@ -4,6 +4,7 @@
 
 use pg_ha_consensus::{CommandError, force};
 use pg_ha_model::group::{GroupState, Member, MemberKind, WalEnd};
+use pg_ha_model::report::Shortfall;
 use pg_ha_model::{Epoch, NodeId, Timeline};
 
 use super::goal::{Goal, Plan};
@@ -11,7 +12,7 @@ use super::reply::{RequestError, describe_shortfall, no_member, quoted_list, ref
 use crate::force_promote::{Loss, needs_force};
 use crate::member::MemberLoop;
 use crate::message::ServerRole;
-use crate::sync_set::{Shortfall, shortfall};
+use crate::sync_set::shortfall;
 use crate::takeover::Refusal;
 use crate::takeover::message::Objection;
 

@@ -2,9 +2,10 @@
 
 use pg_ha_consensus::CommandError;
 use pg_ha_model::PgTimestamp;
+use pg_ha_model::report::Shortfall;
 use serde::{Deserialize, Serialize};
 
-use crate::sync_set::{STRICT_ADVICE, Shortfall};
+use crate::sync_set::STRICT_ADVICE;
 
 /// The result of a request.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -123,6 +123,8 @@ pub enum Fault {
     TooOld,
     /// As the primary it could not continue all logical slots.
     LacksSlots,
+    /// No other member can connect to its port.
+    BlockedPort,
     /// A fault that only a later release knows.
     #[serde(other)]
     Other,
@@ -134,7 +136,7 @@ pub enum Fault {
 pub struct Faults(u16);
 
 impl Faults {
-    const ALL: [Fault; 7] = [
+    const ALL: [Fault; 8] = [
         Fault::Damaged,
         Fault::DiskFull,
         Fault::NotFlushing,
@@ -142,6 +144,7 @@ impl Faults {
         Fault::LeftBehind,
         Fault::TooOld,
         Fault::LacksSlots,
+        Fault::BlockedPort,
     ];
 
     /// Adds a fault if it is `present`.
@@ -183,12 +186,36 @@ impl Member {
 }
 
 /// A standby, as a successor of the primary.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Candidate {
     /// Its name.
     pub name: String,
     /// Why a failover could not choose it now.
     pub obstacle: Option<Ineligibility>,
+    /// What would follow if it took over.
+    #[serde(flatten)]
+    pub effects: Effects,
+}
+
+/// What would follow if a standby took over.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Effects {
+    /// It could be chosen, but has no complete copy of some logical slots.
+    pub loses_slots: bool,
+    /// The standbys that it would lack, even with the present primary as one of them.
+    pub after_switchover: Option<Shortfall>,
+    /// Otherwise: its commits would stop while the present primary is missing.
+    pub after_failover: Option<Shortfall>,
+}
+
+/// A primary has fewer standbys than the settings ask for.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Shortfall {
+    /// Commits stop. Otherwise they go on without the missing copies.
+    pub stops: bool,
+    /// A clause that says so, and names the settings.
+    pub text: String,
 }
 
 /// Why a failover could not choose a member.

@@ -130,6 +130,7 @@ fn nobody_is_told_to_wait_for_a_failover_that_cannot_come() {
     facts.candidates = vec![Candidate {
         name: "n2".to_owned(),
         obstacle: Some(Ineligibility::Excluded),
+        ..Candidate::default()
     }];
     assert!(line(&facts).contains("Start n1. No failover comes"));
     facts.is_paused = true;

@@ -7,9 +7,10 @@ mod planned;
 
 use std::io::IsTerminal;
 
-use pg_ha_model::marker;
+use pg_ha_model::report::{Effects, Ineligibility};
 
 use crate::cluster::connection::Connection;
+use crate::cluster::report;
 use crate::cluster::session::Session;
 use crate::cluster::sites::{GroupView, MemberStatus};
 use crate::terminal::error::{Error, Result};
@@ -62,7 +63,7 @@ impl Plan {
     }
 }
 
-/// A row of `ha.explain_failover()`, with the member's option `nofailover`.
+/// A row of `ha.explain_failover()`, with the member's option `nofailover` and its entry in the report.
 #[derive(Debug, Clone, Default)]
 struct Candidate {
     name: String,
@@ -72,12 +73,9 @@ struct Candidate {
     bytes_behind: Option<i64>,
     /// 0 if it is never chosen by the group.
     priority: i64,
-}
-
-impl Candidate {
-    fn is_paused(&self) -> bool {
-        self.reason.contains(marker::PAUSED)
-    }
+    /// Only the pause holds it back.
+    is_paused: bool,
+    effects: Effects,
 }
 
 fn candidates(connection: &Connection) -> Result<Vec<Candidate>> {
@@ -85,12 +83,23 @@ fn candidates(connection: &Connection) -> Result<Vec<Candidate>> {
                       CASE WHEN (n.options ->> 'nofailover')::boolean THEN 0 ELSE e.priority END AS priority \
                  FROM ha.explain_failover() e LEFT JOIN ha.nodes n USING (node_name)";
     let rows = connection.query(sql, &[])?;
-    let candidates = rows.iter().map(|row| Candidate {
-        name: row.text("node_name").to_owned(),
-        is_eligible: row.text("eligible") == "t",
-        reason: row.text("reason").to_owned(),
-        bytes_behind: row.text("bytes_behind").parse().ok(),
-        priority: row.text("priority").parse().unwrap_or(0),
+    let report = report::read(connection)?;
+    let candidates = rows.iter().map(|row| {
+        let (name, reason) = (row.text("node_name"), row.text("reason"));
+        let reported = match &report {
+            Some(report) => report.candidates.iter().find(|it| it.name == name).cloned(),
+            None => Some(report::candidate_in(name, reason)),
+        };
+        let reported = reported.unwrap_or_default();
+        Candidate {
+            name: name.to_owned(),
+            is_eligible: row.text("eligible") == "t",
+            reason: reason.to_owned(),
+            bytes_behind: row.text("bytes_behind").parse().ok(),
+            priority: row.text("priority").parse().unwrap_or(0),
+            is_paused: reported.obstacle == Some(Ineligibility::Paused),
+            effects: reported.effects,
+        }
     });
     Ok(candidates.collect())
 }

@@ -1,6 +1,5 @@
 //! The dry run of a switchover, or of a promotion without force.
 
-use pg_ha_failover::candidate::{AFTER_ANY_CHANGE, AFTER_FAILOVER, WITHOUT_SLOTS};
 use pg_ha_model::marker;
 use pg_ha_model::report::Fault;
 use pg_ha_model::sql::UNLOGGED_TABLES;
@@ -210,9 +209,9 @@ impl Facts {
             plan.effects.push(("Warning", warning));
         }
 
-        if let Some((_, effect)) = self.candidate(target).reason.split_once(AFTER_ANY_CHANGE) {
-            let text = format!("Afterwards {effect}.");
-            if effect.starts_with(marker::COMMITS_STOP) {
+        if let Some(shortfall) = self.candidate(target).effects.after_switchover {
+            let text = format!("Afterwards {}.", shortfall.text);
+            if shortfall.stops {
                 plan.obstacles.push(text);
             } else {
                 plan.effects.push(("Warning", text));
@@ -266,15 +265,16 @@ impl Facts {
             "Loss",
             "None, unless the former primary has committed without waiting for a standby.".to_owned(),
         )];
-        if let Some((_, effect)) = candidate.reason.split_once(AFTER_FAILOVER) {
-            plan.effects.push(("Warning", format!("Afterwards {effect}.")));
+        if let Some(shortfall) = &candidate.effects.after_failover {
+            plan.effects
+                .push(("Warning", format!("Afterwards {}.", shortfall.text)));
         }
-        if candidate.reason.contains(WITHOUT_SLOTS) {
+        if candidate.effects.loses_slots {
             let warning = format!("\"{name}\" would lose logical slots of which it has no complete copy.");
             plan.effects.push(("Warning", warning));
         }
         // A pause and a priority of 0 hold back only the group's own choice.
-        let is_only_passed_over = candidate.priority == 0 || candidate.is_paused();
+        let is_only_passed_over = candidate.priority == 0 || candidate.is_paused;
         if !(candidate.is_eligible
             || is_only_passed_over && self.group.has_majority() && target.votes && !target.is_absent())
         {
@@ -329,6 +329,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::cluster::report::candidate_in;
     use crate::cluster::sites::SiteMode;
     use crate::cluster::sites::tests::view;
 
@@ -401,7 +402,8 @@ mod tests {
     fn a_switchover_that_would_stop_commits_has_an_obstacle() {
         for (effect, obstacles) in [("commits stop", 1), ("commits go on", 0)] {
             let mut facts = facts(SiteMode::None, "e1:running e2:streaming e3:streaming");
-            facts.candidates[1].reason = format!("it has all commits{AFTER_ANY_CHANGE}{effect}");
+            let reason = format!("it could become primary; if it becomes primary, {effect}");
+            facts.candidates[1].effects = candidate_in("e2", &reason).effects;
             let plan = facts.plan(facts.group.member("e2"));
             let warnings = plan.effects.iter().filter(|(label, _)| *label == "Warning");
             assert_eq!(
@@ -418,7 +420,7 @@ mod tests {
             ("e1:unreachable e2:isolated e3:unreachable", 1),
         ] {
             let mut facts = facts(SiteMode::None, members);
-            facts.candidates[1].reason = "automatic failover is paused".to_owned();
+            facts.candidates[1].is_paused = true;
             assert_eq!(facts.plan(facts.group.member("e2")).obstacles.len(), obstacles);
         }
     }
