@@ -605,7 +605,7 @@ fn configuration(stage: &Stage) -> Result<()> {
         ("n2.region", "west"),
         ("n3.reporting", "on"),
     ] {
-        user.run("n1", &["config", "set", name, value])?;
+        user.run("n1", &["config", "set", "--yes", name, value])?;
     }
     let document = shop.await_stored_document("n1")?;
     for name in MEMBERS {
