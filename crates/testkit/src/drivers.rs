@@ -149,7 +149,7 @@ impl Driver {
 }
 
 /// Copies a program into `directory`, where it finds its packages. Returns the copy's path.
-fn beside_node_modules(file: &str, directory: &Path) -> Result<PathBuf> {
+pub fn beside_node_modules(file: &str, directory: &Path) -> Result<PathBuf> {
     let modules = application::node_modules(
         include_str!("../applications/drivers/package.json"),
         include_str!("../applications/drivers/package-lock.json"),
@@ -203,7 +203,7 @@ pub fn lint(directory: &Path) -> Result<()> {
 
     let mut tsc = node_program("node");
     tsc.arg(directory.join("node_modules/typescript/bin/tsc"));
-    for file in ["node_postgres.ts", "with_typeorm.ts"] {
+    for file in ["node_postgres.ts", "node_postgres_rate.ts", "with_typeorm.ts"] {
         tsc.arg(beside_node_modules(file, directory)?);
     }
     check(

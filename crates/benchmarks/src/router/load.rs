@@ -27,11 +27,24 @@ pub(super) enum Client {
     Psycopg {
         python: PathBuf,
     },
+    NodePostgres {
+        script: PathBuf,
+        /// A JSON array.
+        queries: String,
+    },
 }
 
 impl Client {
     pub(super) fn pgbench(options: &[&str]) -> Self {
         Self::Pgbench(options.iter().map(|option| (*option).to_owned()).collect())
+    }
+
+    /// Runs these queries in turn. Each has the parameter `:id`.
+    pub(super) fn node_postgres(site: &Site<'_>, queries: &[&str]) -> Result<Self> {
+        Ok(Self::NodePostgres {
+            script: drivers::beside_node_modules("node_postgres_rate.ts", site.directory)?,
+            queries: serde_json::to_string(queries)?.replace(":id", "$1"),
+        })
     }
 
     /// pgbench and psycopg with their names, both for `BEGIN`, one `UPDATE` and `COMMIT`.
@@ -63,6 +76,12 @@ impl Client {
                     .arg(drivers::source("psycopg_rate.py"))
                     .args([clients.to_string(), each.to_string()]);
                 psycopg
+            }
+            Self::NodePostgres { script, queries } => {
+                let mut node = application::node_program("node");
+                node.arg(script)
+                    .args([&clients.to_string(), &each.to_string(), queries]);
+                node
             }
         };
         let output = process::trimmed_output(command.env("PGPASSWORD", PASSWORD).arg(dsn))?;

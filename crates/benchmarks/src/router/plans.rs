@@ -60,10 +60,25 @@ pub(crate) fn run(site: &Site<'_>) -> Result<Section> {
         "The three in equal numbers",
         workloads.iter().flat_map(|it| it.1.clone()).collect(),
     ));
+    let extended =
+        |scripts: Vec<String>| Client::Pgbench([scripts, vec!["--protocol=extended".to_owned()]].concat());
+    let mut clients = Vec::from_iter(
+        workloads
+            .into_iter()
+            .map(|(name, scripts)| (name, extended(scripts))),
+    );
+    let queries = QUERIES.map(|(_, query)| query);
+    clients.push((
+        "The three from node-postgres",
+        Client::node_postgres(site, &queries)?,
+    ));
+    clients.push((
+        "The join from node-postgres",
+        Client::node_postgres(site, &queries[2..])?,
+    ));
     let mut rows = Vec::new();
-    for (name, scripts) in workloads {
+    for (name, client) in clients {
         step.progress(name);
-        let client = Client::Pgbench([scripts, vec!["--protocol=extended".to_owned()]].concat());
         let each = site.size(STATEMENTS).div_ceil(CLIENTS);
         let [of_server, rate] =
             site.with_rounds(Rounds::up_to(7))
@@ -100,7 +115,7 @@ pub(crate) fn run(site: &Site<'_>) -> Result<Section> {
     }
     step.done("");
     let method = format!(
-        "`pgbench --protocol=extended` with 32 clients, through a member's router and {} with 20 warm backends each. The \
+        "`pgbench --protocol=extended` or node-postgres with 32 clients, through a member's router and {} with 20 warm backends each. The \
          list joins two tables, and has a `LIMIT`.",
         poolers::pgbouncer_version()?
     );
