@@ -83,7 +83,8 @@ fn dead_region(stage: &Stage) -> Result<()> {
     )?;
     let page = wait_for_page(&user, "/ui", &["Retained WAL", "Time left", "No member of group"])?;
     // The others say that the state directories are not on the small disks.
-    let findings = page.matches("class=\"finding\"").count() - page.matches("survives<").count();
+    let (_, of_doctor) = page.split_once("Doctor&#39;s findings").unwrap_or_default();
+    let findings = of_doctor.matches("class=\"finding\"").count() - of_doctor.matches("survives<").count();
     ensure!(findings == 1, "{page}");
 
     write(800)?;

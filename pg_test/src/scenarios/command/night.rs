@@ -44,9 +44,9 @@ fn second_database(user: &Operator<'_>) -> Result<()> {
     let second = user.superuser("n1", "wiki")?;
     user.sql(&first, "CREATE DATABASE wiki")?;
     user.sql(&first, "ALTER DATABASE wiki SET timezone = 'Asia/Tokyo'")?;
-    user.sql(&second, "CREATE UNLOGGED TABLE cache ()")?;
+    user.sql(&second, "CREATE UNLOGGED TABLE cache AS SELECT 1 n")?;
     let plan = user.run("n1", &["switchover", "--dry-run"])?;
-    ensure!(plan.contains("1 in database \"wiki\""), "{plan}");
+    ensure!(plan.contains("public.cache in database \"wiki\""), "{plan}");
     user.run("n1", &["database", "add", "wiki"])?;
     let versions = || user.sql(&second, "SELECT sum(xmin::text::bigint) FROM ha.node_catalog");
     wait::until("the members' rows are no longer rewritten", TIMEOUT, || {
