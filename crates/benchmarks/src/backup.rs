@@ -420,6 +420,13 @@ impl Bench<'_> {
         let (data, mut restore) = (self.inside("restored"), self.pgbackrest("restore"));
         restore.args(["--archive-mode=off", &format!("--process-max={processes}")]);
         run_command(restore.arg(format!("--pg1-path={}", data.display())))?;
+        // The start fence would keep a server without the library down.
+        let settings = self.site.directory.join("restored/postgresql.auto.conf");
+        let text = std::fs::read_to_string(&settings)?;
+        std::fs::write(
+            settings,
+            text.replace("wal_consistency_checking", "# wal_consistency_checking"),
+        )?;
         let mut start = self.program("pg_ctl");
         let options = format!("-p {port} -c shared_preload_libraries= -c hot_standby=off");
         start

@@ -21,7 +21,8 @@ use super::{DATABASE, LIMIT, Site};
 const SCALE: usize = 17;
 const MEMORY_LIMIT: u64 = 768 << 20;
 /// How long the load runs before the change, and how long after it is measured.
-const SECONDS: usize = 20;
+const SECONDS_BEFORE: usize = 20;
+const SECONDS: usize = 60;
 const PLOT: &str = "docs/figures/warm.svg";
 
 /// One change of primary.
@@ -123,7 +124,9 @@ fn change(site: &Site<'_>, is_crash: bool, interval: &str) -> Result<Outcome> {
         }
     }
     group.configure(&format!("ha.warm_interval = {interval}\n"))?;
-    load(primary, seconds)?;
+    // At its rate, the load would take minutes to bring each page into the primary's memory.
+    primary.sql(DATABASE, "SET enable_seqscan = off; SET enable_bitmapscan = off; SELECT sum(abalance) FROM pgbench_accounts WHERE aid > 0")?;
+    load(primary, site.size(SECONDS_BEFORE))?;
     let before: Vec<f64> = group.members.iter().map(megabytes_read).collect::<Result<_>>()?;
     let began = Instant::now();
     if is_crash {
@@ -211,8 +214,8 @@ pub(super) fn run(site: &Site<'_>, writes: bool) -> Result<Section> {
         fs::write(devkit::layout::repository().join(PLOT), plot(&outcomes)?)?;
     }
     let method = "three members on one machine, each limited to 768 MB of memory, with 128 MB of `shared_buffers` and 260 MB \
-                  of hot data that no kernel has cached at first. Four clients of pgbench run 95% selects and 5% updates for \
-                  20 s before the change and 20 s after it. `ha.warm_interval` is 5 s, or 0. A switchover's time includes its \
+                  of hot data that only the primary has read. Four clients of pgbench run 95% selects and 5% updates for \
+                  20 s before the change and 60 s after it. `ha.warm_interval` is 5 s, or 0. A switchover's time includes its \
                   preparation.";
     Ok(section(Page::Failover, "warm", "A warm successor", method, &rows))
 }
