@@ -64,6 +64,8 @@ pub struct ColumnStatistics<'a> {
     pub null_part: f64,
     /// The part of the rows that has each of the most common values.
     pub common: &'a [f32],
+    /// The rows of its sample.
+    pub sampled: f64,
 }
 
 impl ColumnStatistics<'_> {
@@ -76,9 +78,20 @@ impl ColumnStatistics<'_> {
         let common = self.common.iter().map(|part| f64::from(*part));
         let rest = 1.0 - self.null_part - common.clone().sum::<f64>();
         let other = rest / (self.distinct - self.common.len() as f64).max(1.0);
+        let most = average * EVEN_FACTOR.max(self.factor_by_chance(average));
         common
             .chain([other])
-            .all(|part| (average / EVEN_FACTOR..=average * EVEN_FACTOR).contains(&part))
+            .all(|part| (average / EVEN_FACTOR..=most).contains(&part))
+    }
+
+    /// How far above the average the sample may have some value of a column whose values are all equally common. This is
+    /// Bernstein's bound. In a sample that misses most values, chance cannot be told from skew, and none is allowed for.
+    fn factor_by_chance(&self, average: f64) -> f64 {
+        let (expected, logarithm) = (average * self.sampled, self.distinct.ln());
+        if expected < 1.0 {
+            return 1.0;
+        }
+        1.0 + ((2.0 * expected * logarithm).sqrt() + logarithm / 3.0) / expected
     }
 }
 
@@ -92,6 +105,7 @@ mod tests {
             distinct,
             null_part,
             common,
+            sampled: 30_000.0,
         }
         .is_even()
     }
@@ -102,6 +116,13 @@ mod tests {
         assert!(!is_even(1000.0, &[0.5]) && !is_even(0.0, &[]));
         // For a fifth value the planner would expect no row, and take an index.
         assert!(!is_even(4.0, &[0.25; 4]));
+    }
+
+    #[test]
+    fn a_value_may_be_common_in_the_sample_by_chance() {
+        let seen = |times: f32| [times / 30_000.0];
+        assert!(is_even(20_000.0, &seen(5.0)) && !is_even(20_000.0, &seen(15.0)));
+        assert!(!is_even(2e7, &seen(5.0)) && !is_even(100.0, &seen(1000.0)));
     }
 
     #[test]

@@ -54,6 +54,9 @@ const EAGER: [NodeTag; 3] = [T_FuncExpr, T_OpExpr, T_RelabelType];
 /// An expression with one of these differs from row to row.
 const OF_ROWS: [NodeTag; 6] = [T_Var, T_Query, T_SubLink, T_Aggref, T_WindowFunc, T_GroupingFunc];
 
+/// `ANALYZE` samples this many rows for each unit of the statistics' target.
+const ROWS_FOR_TARGET: f64 = 300.0;
+
 /// All nodes of a plan, each before its inputs.
 ///
 /// # Safety
@@ -262,6 +265,7 @@ unsafe fn is_even(table: Oid, column: i16, dependencies: &mut Dependencies) -> b
                 distinct
             },
             null_part: f64::from(form.stanullfrac),
+            sampled: rows.min(ROWS_FOR_TARGET * f64::from(pg_sys::default_statistics_target)),
             common: slot.numbers.as_ref().map_or(&[], |_| {
                 std::slice::from_raw_parts(slot.numbers, slot.nnumbers as usize)
             }),

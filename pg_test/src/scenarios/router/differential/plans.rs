@@ -205,6 +205,7 @@ const SKEWED: &str = "
     CREATE INDEX ON orders (customer); CREATE INDEX ON orders (even); CREATE INDEX ON orders (state);
     CREATE VIEW own_orders AS SELECT * FROM orders WHERE customer = current_setting('app.tenant')::int;
     CREATE TABLE growing (id int PRIMARY KEY, filler char(200)); INSERT INTO growing SELECT generate_series(1, 20), '';
+    CREATE TABLE lines AS SELECT n % 20000 AS of_order, n FROM generate_series(1, 100000) n; CREATE INDEX ON lines (of_order);
     ANALYZE;
     CREATE TABLE unknown WITH (autovacuum_enabled = off) AS SELECT * FROM orders; CREATE INDEX ON unknown (customer);
     GRANT SELECT ON ALL TABLES IN SCHEMA public TO PUBLIC";
@@ -296,6 +297,8 @@ const TRAPS: &[Trap] = &[
 /// The statements whose plans must be kept.
 const USUAL: &[(&str, &[&str])] = &[
     ("SELECT * FROM orders WHERE id = $1", &["5"]),
+    // Some values are among the most common of the sample by chance.
+    ("SELECT n FROM lines WHERE of_order = $1", &["5"]),
     (
         "SELECT o.id, name FROM orders o JOIN customers c ON c.id = customer WHERE even = $1 ORDER BY 1 LIMIT $2",
         &["5", "10"],
