@@ -156,6 +156,8 @@ fn role(stage: &Stage) -> Result<()> {
 
 /// Returns the line that makes a script the application.
 fn make_and_change(stage: &Stage, control: &Control, hosts: &PackageHosts) -> Result<String> {
+    // What autovacuum does within the first minute.
+    hosts.run(1, POSTGRES, "vacuumdb --all --analyze-only")?;
     let started = Instant::now();
     control.play(hosts, THREE, &[])?;
     stage.measured(format!(
