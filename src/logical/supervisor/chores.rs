@@ -146,11 +146,13 @@ impl Chores {
             self.publish_superusers(last_logged);
         }
         if self.purge_next <= Instant::now() {
-            let purged = bgworker::read(|| row_versions::purge(watermarks::applied_watermark()))
-                .unwrap_or_else(|error| {
-                    error.log_as("pg_ha could not prune ha.row_versions");
-                    0
-                });
+            let purged = bgworker::read(|| {
+                row_versions::purge(watermarks::applied_watermark(), watermarks::cluster_watermark())
+            })
+            .unwrap_or_else(|error| {
+                error.log_as("pg_ha could not prune ha.row_versions");
+                0
+            });
             // As long as there is more, between other work.
             let pause = if purged < row_versions::PURGE_BATCH {
                 PURGE_INTERVAL

@@ -25,6 +25,12 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         third_node,
     )
     .full_only(),
+    Scenario::new(
+        "fetches_after_pruning",
+        "a merged row's version is pruned before all writers have seen it, and the row keeps another large value",
+        after_pruning,
+    )
+    .full_only(),
 ];
 
 const SCHEMA: &str =
@@ -112,4 +118,32 @@ fn third_node(stage: &Stage) -> Result<()> {
     enable(three, two)?;
     cluster.sync_all()?;
     cluster.expect_all("SELECT n, left(large, 1) FROM t WHERE id = 1", "1 | b")
+}
+
+fn after_pruning(stage: &Stage) -> Result<()> {
+    let cluster = stage.mesh(Plan::nodes(2).with("ha.settle_interval", "100ms"), SCHEMA)?;
+    add_everywhere(&cluster, "default", &["t"])?;
+    cluster.everywhere("SELECT ha.column_set_merge('t', 'n', 'delta')")?;
+    let (one, two) = (cluster.node(1)?, cluster.node(2)?);
+    one.exec("INSERT INTO t SELECT g, 0, repeat('a', 9000) FROM generate_series(1, 2) g")?;
+    cluster.sync_all()?;
+    disable(&cluster, one, two)?;
+    disable(&cluster, two, one)?;
+    one.exec("UPDATE t SET n = n + 1, large = repeat('b', 9000) WHERE id = 1")?;
+    two.exec("UPDATE t SET n = n + 10 WHERE id = 1")?;
+    enable(one, two)?;
+    cluster.sync(1, 2)?;
+
+    // This entry goes with the first pruning that could take the row's.
+    two.exec("INSERT INTO ha.row_versions (relation, key, committed_at, origin, holds_for) VALUES ('t'::regclass, 'old', '1999-01-01', 1, '1')")?;
+    wait::poll("n2 has pruned", TIMEOUT * 3, Duration::from_secs(1), || {
+        one.exec("UPDATE t SET n = n + 1 WHERE id = 2")?;
+        let left = two.number("SELECT count(*) FROM ha.row_versions WHERE key = 'old'")?;
+        Ok(Probe::when(left == 0, "the entry is there"))
+    })?;
+    one.exec("UPDATE t SET n = n + 100 WHERE id = 1")?;
+    cluster.sync(1, 2)?;
+    enable(two, one)?;
+    cluster.sync_all()?;
+    cluster.expect_all("SELECT n, left(large, 1) FROM t WHERE id = 1", "111 | b")
 }
