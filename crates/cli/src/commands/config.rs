@@ -5,8 +5,10 @@ use std::io::Read;
 
 use pg_ha_config::document::Key;
 use pg_ha_config::plan::{Plan, RuleChange, Wanted};
+use pg_ha_model::report::Kind;
 
 use crate::cluster::configuration::{self, file};
+use crate::cluster::report;
 use crate::cluster::session::Session;
 use crate::cluster::target::Target;
 use crate::host::hba::Rule;
@@ -217,6 +219,17 @@ pub(crate) fn print_differences(plan: &Plan) {
 const BACKUPS_WAIT: &str =
     "The backups begin by themselves after the restart for archive_mode. Run: pg_ha restart";
 
+/// The real run waits a while for the majority, and then fails.
+fn require_majority(primary: &Session) -> Result<()> {
+    let verdict = report::read(&primary.connection)?.map(|report| report.verdict);
+    match verdict.filter(|verdict| verdict.kind == Some(Kind::NoMajority)) {
+        Some(verdict) => Err(Error::new("the configuration could not be changed now")
+            .detail(verdict.summary)
+            .hint(verdict.advice.unwrap_or_default())),
+        None => Ok(()),
+    }
+}
+
 fn change(primary: &Session, plan: &Plan, options: &ChangeOptions) -> Result<bool> {
     if options.dry_run {
         plan.notes.iter().for_each(|line| say!("{line}"));
@@ -234,7 +247,7 @@ fn change(primary: &Session, plan: &Plan, options: &ChangeOptions) -> Result<boo
     }
     if options.dry_run {
         plan.losses.iter().for_each(|loss| say!("{loss}"));
-        return Ok(false);
+        return require_majority(primary).map(|()| false);
     }
     if !plan.losses.is_empty() {
         output::confirm(&plan.losses.join("\n"), options.yes)?;
