@@ -57,3 +57,25 @@ pub(crate) fn is_unused(server: &Server) -> Result<bool> {
     }
     Ok(true)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_files_of_initdb_leave_a_server_unused() {
+        for (file, content, is_new) in [
+            ("5/2619", "statistics", false),
+            ("5/2613", "", false),
+            ("5/2613", "a large object", true),
+            ("5/16384", "", true),
+            ("16390/PG_VERSION", "15", true),
+        ] {
+            let base = tempfile::tempdir().unwrap();
+            let path = base.path().join(file);
+            fs::create_dir(path.parent().unwrap()).unwrap();
+            fs::write(path, content).unwrap();
+            assert_eq!(has_new_file(base.path()).unwrap(), is_new, "{file}");
+        }
+    }
+}
