@@ -85,7 +85,7 @@ impl ColumnStatistics<'_> {
     }
 
     /// How far above the average the sample may have some value of a column whose values are all equally common. This is
-    /// Bernstein's bound. In a sample that misses most values, chance cannot be told from skew, and none is allowed for.
+    /// Bernstein's bound. In a sample that misses most values, chance and skew look the same, so the factor is then 1.
     fn factor_by_chance(&self, average: f64) -> f64 {
         let (expected, logarithm) = (average * self.sampled, self.distinct.ln());
         if expected < 1.0 {
