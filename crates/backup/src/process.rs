@@ -3,18 +3,19 @@
 use std::ffi::OsStr;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
-use std::process::{Child, ChildStdout, Command, ExitStatus, Stdio};
+use std::process::{ChildStdout, Command, ExitStatus, Stdio};
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread;
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use nix::fcntl::{FcntlArg, fcntl};
-use nix::sys::signal::{self, Signal};
-use nix::unistd::{AccessFlags, Pid, access};
+use nix::sys::signal::Signal;
+use nix::unistd::{AccessFlags, access};
 use pg_ha_backup_policy::config::BINDIR_VARIABLE;
 use pg_ha_backup_policy::time;
 use pg_ha_host::control_file::ControlFile;
+use pg_ha_host::program::{self, Guard};
 use pg_ha_watchdog::Watchdog;
 
 use crate::error::{Context, Error, Result};
@@ -153,66 +154,10 @@ pub(crate) fn require_major_version(wanted: u32) -> Result<()> {
     }
 }
 
-/// A child that is ended with a signal, and waited for, when this value is dropped. It is killed if this process dies.
-pub(crate) struct Guard {
-    child: Child,
-    signal: Signal,
-    watchdog: Watchdog,
-}
-
-impl Guard {
-    fn program(command: &mut Command) -> Result<Guard> {
-        let watchdog = Watchdog::over(command);
-        Guard::spawn(command, Signal::SIGTERM, watchdog)
-    }
-
-    /// A server, which ends by an immediate shutdown.
-    pub(crate) fn postmaster(command: &mut Command) -> Result<Guard> {
-        let watchdog = Watchdog::over_postmaster(command);
-        Guard::spawn(command, Signal::SIGQUIT, watchdog)
-    }
-
-    fn spawn(command: &mut Command, signal: Signal, watchdog: std::io::Result<Watchdog>) -> Result<Guard> {
-        let watchdog = watchdog.context(|| "could not run /bin/sh".to_owned())?;
-        let child = command.stdin(Stdio::null()).spawn();
-        let child = child.context(|| format!("could not run \"{}\"", command.get_program().display()))?;
-        Ok(Guard {
-            child,
-            signal,
-            watchdog,
-        })
-    }
-
-    pub(crate) fn send(&mut self, signal: Signal) {
-        if matches!(self.child.try_wait(), Ok(None)) {
-            let _gone = signal::kill(Pid::from_raw(self.child.id().cast_signed()), signal);
-        }
-    }
-
-    /// Waits for the child's exit, or until `is_done` says so.
-    pub(crate) fn wait_until(&mut self, mut is_done: impl FnMut() -> bool) -> Result<Option<ExitStatus>> {
-        let started = Instant::now();
-        loop {
-            check_interrupt()?;
-            let status = self.child.try_wait()?;
-            if status.is_some() || is_done() {
-                return Ok(status);
-            }
-            thread::sleep(
-                (started.elapsed() / 16).clamp(Duration::from_millis(1), Duration::from_millis(10)),
-            );
-        }
-    }
-}
-
-impl Drop for Guard {
-    fn drop(&mut self) {
-        self.send(self.signal);
-        if !self.child.wait().is_ok_and(|status| status.success()) {
-            // A script that a signal has ended leaves its children.
-            self.watchdog.fire();
-        }
-    }
+/// A server, which ends by an immediate shutdown when the result is dropped, or when this process dies.
+pub(crate) fn postmaster(command: &mut Command) -> Result<Guard> {
+    let watchdog = Watchdog::over_postmaster(command).context(|| "could not run /bin/sh".to_owned())?;
+    Guard::spawn(command.stdin(Stdio::null()), Signal::SIGQUIT, Some(watchdog))
 }
 
 /// What a child has left.
@@ -252,12 +197,6 @@ impl Output {
     }
 }
 
-fn read_all(mut pipe: impl Read) -> String {
-    let mut bytes = Vec::new();
-    let _keep_what_was_read = pipe.read_to_end(&mut bytes);
-    String::from_utf8_lossy(&bytes).into_owned()
-}
-
 /// Runs a child to its end, and calls `tick` meanwhile.
 pub(crate) fn output(command: &mut Command, mut tick: impl FnMut()) -> Result<Output> {
     watch(command, || {
@@ -268,7 +207,7 @@ pub(crate) fn output(command: &mut Command, mut tick: impl FnMut()) -> Result<Ou
 
 /// Runs a child to its end, and calls `check` meanwhile. If that fails, the child is killed.
 pub(crate) fn watch(command: &mut Command, check: impl FnMut() -> Result<()>) -> Result<Output> {
-    let (output, stdout) = supervise(command, read_all, check)?;
+    let (output, stdout) = supervise(command, program::read_all, check)?;
     Ok(Output { stdout, ..output })
 }
 
@@ -294,35 +233,23 @@ fn supervise<T: Send>(
     consume: impl FnOnce(ChildStdout) -> T + Send,
     mut check: impl FnMut() -> Result<()>,
 ) -> Result<(Output, T)> {
-    let program = Path::new(command.get_program())
-        .file_name()
-        .unwrap_or_default()
-        .display()
-        .to_string();
-    thread::scope(|scope| {
-        // Dropped before the scope waits for the readers.
-        let mut guard = Guard::program(command.stdout(Stdio::piped()).stderr(Stdio::piped()))?;
-        let (stdout, stderr) = (guard.child.stdout.take(), guard.child.stderr.take());
-        let (stdout, stderr) = (
-            scope.spawn(|| stdout.map(consume)),
-            scope.spawn(|| stderr.map(read_all)),
-        );
-        let mut verdict = Ok(());
-        let status = guard.wait_until(|| {
-            verdict = check();
-            verdict.is_err()
-        })?;
-        // A process that waits for a network file system takes no signal that it could catch.
-        verdict.inspect_err(|_| guard.send(Signal::SIGKILL))?;
-        let output = Output {
-            program,
-            status: status.unwrap_or_default(),
-            stdout: String::new(),
-            stderr: stderr.join().ok().flatten().unwrap_or_default(),
-        };
-        let consumed = stdout.join().ok().flatten();
-        Ok((output, consumed.ok_or_else(|| Error::new("a thread has failed"))?))
-    })
+    let watchdog =
+        Watchdog::over(command.stdin(Stdio::null())).context(|| "could not run /bin/sh".to_owned())?;
+    let mut failure = None;
+    let is_given_up = || {
+        check_interrupt()?;
+        failure = check().err();
+        Ok(failure.is_some())
+    };
+    let ended = program::run(command, Some(watchdog), consume, |_| false, is_given_up)?;
+    let (ending, consumed) = ended.ok_or_else(|| failure.unwrap_or_else(|| Error::new("interrupted")))?;
+    let output = Output {
+        program: program::name(command),
+        status: ending.status,
+        stdout: String::new(),
+        stderr: ending.stderr,
+    };
+    Ok((output, consumed))
 }
 
 /// The standard output of a child that succeeds.

@@ -7,6 +7,7 @@ use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 
 use nix::sys::statvfs::statvfs;
 use pg_ha_backup_policy::room::floor;
+use pg_ha_host::server::LockLine;
 
 use crate::error::{Error, Result};
 use crate::progress::megabytes;
@@ -37,8 +38,7 @@ pub(crate) fn device(path: &Path) -> Option<u64> {
 /// The device and the size of a process's WAL, if it is a postmaster of this user.
 fn wal_of(process: &std::fs::DirEntry) -> Option<(u64, u64)> {
     let data = process.path().join("cwd");
-    let lock_file = std::fs::read_to_string(data.join("postmaster.pid")).ok()?;
-    if process.file_name() != lock_file.lines().next()? {
+    if process.file_name() != *LockLine::Process.read(&data)? {
         return None;
     }
     let wal = data.join("pg_wal");

@@ -4,3 +4,5 @@ pub mod base_backup;
 pub mod control_file;
 pub mod debian;
 pub mod error;
+pub mod program;
+pub mod server;

@@ -8,19 +8,19 @@ use data_encoding::HEXLOWER;
 use fs_err::{self as fs, os::unix::fs::OpenOptionsExt};
 use nix::sys::signal::Signal;
 use pg_ha_backup_policy::config::TABLESPACES_VARIABLE;
+use pg_ha_host::program::Guard;
+use pg_ha_host::server::{PRIVATE_PORT, is_ready, private_settings};
 use pg_ha_model::session::{self, SESSION};
 use pg_ha_model::{auto_conf, preload};
 
 use crate::config_files;
 use crate::error::{Error, Result};
 use crate::files::{self, Temporary};
-use crate::process::{self, Guard};
+use crate::process;
 
 const AUTO_CONF: &str = "postgresql.auto.conf";
 /// The backup's [`AUTO_CONF`] while the isolated server runs. The server reads that file whatever its `config_file` is.
 const SAVED_AUTO_CONF: &str = "postgresql.auto.conf.restored";
-/// Names the socket only.
-const PORT: &str = "5432";
 /// Citus would send DDL to the original's nodes, and hide the shards from `pg_amcheck`.
 const CITUS_OPTIONS: &str = " -c citus.enable_ddl_propagation=off -c citus.override_table_visibility=off \
                              -c citus.show_shards_for_app_name_prefixes=*";
@@ -163,28 +163,25 @@ impl Server {
             ("dynamic_library_path", library_path),
             ("hba_file", inside("pg_hba.conf")),
             ("ident_file", inside("pg_ident.conf")),
-            (
-                "unix_socket_directories",
-                format!("\"{}\"", private.path().display()),
-            ),
             ("ha.state_directory", inside("state")),
             origins,
         ];
         let isolated = [
-            ("port", PORT),
-            ("listen_addresses", ""),
             // With it on, the server would need the original's max_worker_processes.
             ("hot_standby", "off"),
-            ("max_worker_processes", "0"),
             ("max_logical_replication_workers", "0"),
-            ("autovacuum", "off"),
             ("max_wal_size", "256MB"),
             ("wal_recycle", "off"),
             ("checkpoint_warning", "0"),
             ("recovery_target_action", "promote"),
             ("log_line_prefix", ""),
         ];
-        let given = fixed.iter().chain(&control.settings).chain(recovery);
+        let unreachable = private_settings(private.path());
+        let given = fixed
+            .iter()
+            .chain(&control.settings)
+            .chain(recovery)
+            .chain(&unreachable);
         let all = given.map(|(name, value)| (*name, value.as_str())).chain(isolated);
         let settings: Vec<_> = all.map(|(name, value)| (name, Some(value))).collect();
         fs::write(inside("postgresql.conf"), auto_conf::change("", &settings))?;
@@ -229,12 +226,10 @@ impl Server {
             .open(&self.log)?;
         let mut command = self.postgres(&[]);
         command.stdout(Stdio::null()).stderr(log.into_parts().0);
-        let postmaster = self.postmaster.insert(Guard::postmaster(&mut command)?);
-        let lock_file = self.data.join("postmaster.pid");
+        let postmaster = self.postmaster.insert(process::postmaster(&mut command)?);
         let exited = postmaster.wait_until(|| {
             tick();
-            fs::read_to_string(&lock_file)
-                .is_ok_and(|text| text.lines().nth(7).map(str::trim) == Some("ready"))
+            process::check_interrupt().map(|()| is_ready(&self.data))
         })?;
         match exited {
             None => Ok(()),
@@ -305,7 +300,7 @@ impl Server {
         clear_environment(&mut command)
             .env("PGHOST", self.private.path())
             .envs([
-                ("PGPORT", PORT),
+                ("PGPORT", PRIVATE_PORT),
                 ("PGUSER", &self.superuser),
                 ("PGOPTIONS", &options),
             ]);
@@ -334,7 +329,7 @@ impl Server {
             return Ok(());
         };
         postmaster.send(Signal::SIGINT);
-        match postmaster.wait_until(|| false)? {
+        match postmaster.wait_until(|| process::check_interrupt().map(|()| false))? {
             Some(status) if status.success() => Ok(()),
             _ => Err(Error::new(format!(
                 "the server did not shut down cleanly: {}",

@@ -6,6 +6,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use fs_err as fs;
+use pg_ha_host::server::LockLine;
 
 use crate::error::{Error, Result};
 use crate::store::Destination;
@@ -46,9 +47,9 @@ fn is_left_over(path: &Path) -> Result<bool> {
 
 /// Ends the server of a restore that was killed.
 fn stop_orphan(data: &Path) -> Result<()> {
-    let lock_file = fs::read_to_string(data.join("postmaster.pid")).unwrap_or_default();
+    let id = LockLine::Process.read(data).unwrap_or_else(|| "0".to_owned());
     // After a reboot the number may be another process's.
-    let directory = fs::read_link(format!("/proc/{}/cwd", lock_file.lines().next().unwrap_or("0")));
+    let directory = fs::read_link(format!("/proc/{id}/cwd"));
     if directory.is_ok_and(|directory| fs::canonicalize(data).is_ok_and(|data| data == directory)) {
         let mut command = process::postgres("pg_ctl");
         process::output(

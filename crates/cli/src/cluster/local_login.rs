@@ -1,5 +1,6 @@
 //! This user's login to a server on this machine.
 
+use pg_ha_host::server::LockLine;
 use pg_ha_model::Conninfo;
 
 use super::connection::{self, Connection};
@@ -22,15 +23,15 @@ pub(crate) trait LocalLogin {
 impl LocalLogin for Server {
     fn parameters(&self, database: &str) -> Result<Conninfo> {
         let listens = self
-            .pid_file_line(5)
+            .lock_line(LockLine::Address)
             .filter(|address| !["*", "0.0.0.0", "::"].contains(&address.as_str()));
         let host = self
-            .pid_file_line(4)
+            .lock_line(LockLine::SocketDirectory)
             .map(|directory| socket_host(self, directory))
             .or(listens)
             .unwrap_or_else(|| "localhost".to_owned());
         let port = self
-            .pid_file_line(3)
+            .lock_line(LockLine::Port)
             .ok_or_else(|| Error::new("the server is not running"))?;
         let user = std::env::var(container::SUPERUSER_VARIABLE).unwrap_or_else(|_| machine::account().name);
         let settings = [

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use pg_ha_host::server::LockLine;
 use pg_ha_model::group::Turn;
 
 use crate::cluster::planned_stop;
@@ -176,13 +177,7 @@ struct Postmaster<'a> {
 
 impl Postmaster<'_> {
     fn find(data_directory: &Path) -> Option<Postmaster<'_>> {
-        let lock = std::fs::read(data_directory.join("postmaster.pid")).ok()?;
-        let id = String::from_utf8_lossy(&lock)
-            .lines()
-            .next()?
-            .trim()
-            .parse()
-            .ok()?;
+        let id = LockLine::Process.read(data_directory)?.parse().ok()?;
         Some(Postmaster { data_directory, id }).filter(|found| id > 0 && found.is_running())
     }
 

@@ -1,18 +1,16 @@
 //! PostgreSQL's programs: finding an installation that has pg_ha, and running them.
 
-use std::io::{BufRead, BufReader, Read};
+use std::cell::Cell;
 use std::ops::RangeInclusive;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::atomic::Ordering::SeqCst;
-use std::sync::mpsc::{self, RecvTimeoutError};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use nix::sys::signal::{self, Signal};
-use nix::unistd::Pid;
 use pg_ha_host::control_file::ControlFile;
 use pg_ha_host::debian;
+use pg_ha_host::program::{self, Ending};
 
 use super::container;
 use crate::terminal::error::{Context, Error, Result};
@@ -194,20 +192,22 @@ fn major_of(version: &str) -> Option<u32> {
 }
 
 /// Ends a program and its children when this process dies or is interrupted.
-pub(crate) struct Watchdog(pg_ha_watchdog::Watchdog);
+pub(crate) struct Watchdog(pg_ha_watchdog::Watchdog, Interruptible);
+
+/// While it lives, Ctrl-C ends a program's group more gently, so that the program can clean up.
+struct Interruptible;
 
 impl Watchdog {
     /// Watches over `command`, which must be started and waited for before the result is dropped.
     pub(crate) fn over(command: &mut Command) -> Result<Watchdog> {
         let watchdog = pg_ha_watchdog::Watchdog::over(command.stdin(Stdio::null()));
         let watchdog = watchdog.context(|| "could not run /bin/sh".to_owned())?;
-        // Ctrl-C ends the group more gently, so that a program can clean up.
         interrupt::CHILD.store(watchdog.group(), SeqCst);
-        Ok(Watchdog(watchdog))
+        Ok(Watchdog(watchdog, Interruptible))
     }
 }
 
-impl Drop for Watchdog {
+impl Drop for Interruptible {
     fn drop(&mut self) {
         interrupt::CHILD.store(0, SeqCst);
     }
@@ -220,8 +220,8 @@ pub(crate) fn run(command: &mut Command) -> Result<String> {
 
 /// Like [`run`]. `progress` sees each line of stderr, and returns whether it was a progress report.
 pub(crate) fn run_with_progress(command: &mut Command, progress: impl FnMut(&str) -> bool) -> Result<String> {
-    let _watchdog = Watchdog::over(command)?;
-    collect(command, progress)
+    let Watchdog(watchdog, _interruptible) = Watchdog::over(command)?;
+    collect(command, Some(watchdog), progress, || false).map(Option::unwrap_or_default)
 }
 
 /// Like [`run_with_progress`], with these bytes as the program's standard input.
@@ -230,10 +230,10 @@ pub(crate) fn run_with_input(
     input: Vec<u8>,
     progress: impl FnMut(&str) -> bool,
 ) -> Result<String> {
-    let _watchdog = Watchdog::over(command)?;
+    let Watchdog(watchdog, _interruptible) = Watchdog::over(command)?;
     let (reader, mut writer) = std::io::pipe().context(|| "could not create a pipe".to_owned())?;
     std::thread::spawn(move || std::io::Write::write_all(&mut writer, &input));
-    collect(command.stdin(reader), progress)
+    collect(command.stdin(reader), Some(watchdog), progress, || false).map(Option::unwrap_or_default)
 }
 
 /// Like [`run_with_progress`], but kills a program that writes no line for the time `limit`, and then returns `None`.
@@ -242,59 +242,38 @@ pub(crate) fn run_unless_silent(
     limit: Duration,
     mut progress: impl FnMut(&str) -> bool,
 ) -> Result<Option<String>> {
-    let watchdog = Watchdog::over(command)?;
-    let group = Pid::from_raw(watchdog.0.group());
-    let (spoke, lines) = mpsc::channel();
-    let timer = std::thread::spawn(move || {
-        loop {
-            match lines.recv_timeout(limit) {
-                Ok(()) => {}
-                Err(RecvTimeoutError::Timeout) => return signal::killpg(group, Signal::SIGKILL).is_ok(),
-                Err(RecvTimeoutError::Disconnected) => return false,
-            }
-        }
-    });
-    let result = collect(command, move |line| {
-        let _expired = spoke.send(());
+    let Watchdog(watchdog, _interruptible) = Watchdog::over(command)?;
+    let spoke_at = Cell::new(Instant::now());
+    let progress = |line: &str| {
+        spoke_at.set(Instant::now());
         progress(line)
-    });
-    match timer.join() {
-        Ok(true) => Ok(None),
-        _ => result.map(Some),
-    }
+    };
+    collect(command, Some(watchdog), progress, || {
+        spoke_at.get().elapsed() > limit
+    })
 }
 
 /// Like [`run`], for a short program that must not stop half-way. It ends by itself, whatever happens to this process.
 pub(super) fn run_uninterrupted(command: &mut Command) -> Result<String> {
-    interrupt::deferred(|| collect(command.process_group(0).stdin(Stdio::null()), |_| false))
+    let command = command.process_group(0).stdin(Stdio::null());
+    interrupt::deferred(|| collect(command, None, |_| false, || false)).map(Option::unwrap_or_default)
 }
 
-fn collect(command: &mut Command, mut progress: impl FnMut(&str) -> bool) -> Result<String> {
-    let program = Path::new(command.get_program()).file_name().unwrap_or_default();
-    let program = program.to_string_lossy().into_owned();
-
-    let child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
-    let mut child = child.context(|| format!("could not run {program}"))?;
-
-    let (stdout, stderr) = (child.stdout.take(), child.stderr.take());
-    let (mut output, mut messages) = (Vec::new(), Vec::new());
-    std::thread::scope(|scope| {
-        scope.spawn(|| stdout.map(|mut stdout| stdout.read_to_end(&mut output)));
-        let lines = stderr
-            .into_iter()
-            .flat_map(|stderr| BufReader::new(stderr).split(b'\n'));
-        for line in lines.map_while(|line| line.ok()) {
-            let line = String::from_utf8_lossy(&line).into_owned();
-            if !progress(&line) {
-                messages.push(line);
-            }
+/// `None` if the program was given up.
+fn collect(
+    command: &mut Command,
+    watchdog: Option<pg_ha_watchdog::Watchdog>,
+    progress: impl FnMut(&str) -> bool,
+    is_given_up: impl Fn() -> bool,
+) -> Result<Option<String>> {
+    match program::run(command, watchdog, program::read_all, progress, || {
+        Ok(is_given_up())
+    })? {
+        Some((Ending { status, stderr }, _)) if !status.success() => {
+            Err(Error::new(format!("{} failed ({status})", program::name(command))).detail(stderr.trim()))
         }
-    });
-    let status = child.wait().context(|| format!("could not wait for {program}"))?;
-    if !status.success() {
-        return Err(Error::new(format!("{program} failed ({status})")).detail(messages.join("\n").trim()));
+        ended => Ok(ended.map(|(_, output)| output.trim_end_matches('\n').to_owned())),
     }
-    Ok(String::from_utf8_lossy(&output).trim_end_matches('\n').to_owned())
 }
 
 #[cfg(test)]

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
+use pg_ha_host::server::{LockLine, is_ready};
 use pg_ha_model::parameter::needs::names_pg_ha;
 
 use super::programs::{self, Programs, Watchdog};
@@ -211,14 +212,14 @@ impl Server {
         let Some(id) = self.process_id().filter(is_reused) else {
             return Ok(());
         };
-        let port = self.pid_file_line(3).unwrap_or_default();
+        let port = self.lock_line(LockLine::Port).unwrap_or_default();
         let sockets = self.setting("unix_socket_directories").unwrap_or_default();
         let sockets = sockets
             .split(',')
             .map(|path| self.data_directory.join(path.trim().trim_matches('"')));
         let locks = sockets.map(|path| path.join(format!(".s.PGSQL.{port}.lock")));
         let own = self.data_directory.join("postmaster.pid");
-        let directory = self.pid_file_line(1).unwrap_or_default();
+        let directory = self.lock_line(LockLine::DataDirectory).unwrap_or_default();
         // That file is the last, since it tells a later run that this is still to do.
         for lock in locks.chain([own]) {
             disown(&lock, id, &directory).context(|| format!("could not write \"{}\"", lock.display()))?;
@@ -228,18 +229,21 @@ impl Server {
 
     /// Whether the server accepts connections, according to its lock file.
     pub(crate) fn accepts_connections(&self) -> bool {
-        self.pid_file_line(7).is_some_and(|status| status == "ready")
+        is_ready(&self.data_directory)
     }
 
     /// Like [`Self::accepts_connections`], but also for a standby that has only just become consistent.
     pub(crate) fn takes_sessions(&self) -> bool {
-        self.pid_file_line(7)
+        self.lock_line(LockLine::Status)
             .is_some_and(|status| status == "ready" || status == "standby")
     }
 
     /// The postmaster's process id, according to its lock file.
     pub(crate) fn process_id(&self) -> Option<i32> {
-        self.pid_file_line(0)?.parse().ok().filter(|id| *id > 0)
+        self.lock_line(LockLine::Process)?
+            .parse()
+            .ok()
+            .filter(|id| *id > 0)
     }
 
     /// Waits for the end of a start or shutdown, which an interrupted command may have left going.
@@ -250,7 +254,9 @@ impl Server {
         );
         let mut poll = Poll::open_ended();
         loop {
-            let status = self.pid_file_line(7).unwrap_or_else(|| "starting".to_owned());
+            let status = self
+                .lock_line(LockLine::Status)
+                .unwrap_or_else(|| "starting".to_owned());
             if !["starting", "stopping"].contains(&status.as_str()) || !self.is_running() {
                 return Ok(());
             }
@@ -349,15 +355,13 @@ impl Server {
         }
     }
 
-    /// A line of `postmaster.pid`, counted from 0.
-    pub(crate) fn pid_file_line(&self, index: usize) -> Option<String> {
-        let text = fs::read_to_string(self.data_directory.join("postmaster.pid")).ok()?;
-        Some(text.lines().nth(index)?.trim().to_owned()).filter(|line| !line.is_empty())
+    pub(crate) fn lock_line(&self, line: LockLine) -> Option<String> {
+        line.read(&self.data_directory)
     }
 
     /// The port of the running server, or else the configured one.
     pub(crate) fn port(&self) -> Option<u16> {
-        let running = self.pid_file_line(3).filter(|_| self.is_running());
+        let running = self.lock_line(LockLine::Port).filter(|_| self.is_running());
         running.or_else(|| self.setting("port"))?.parse().ok()
     }
 }

@@ -6,6 +6,7 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Stdio};
 
+use pg_ha_host::server::{PRIVATE_PORT, private_settings};
 use pg_ha_model::Conninfo;
 
 use crate::cluster::connection::{self, Connection};
@@ -15,16 +16,9 @@ use crate::host::server::Server;
 use crate::host::settings::Settings;
 use crate::terminal::error::{Context, Result};
 
-/// It only names the socket.
-const PORT: &str = "5432";
-
-/// Without background workers no extension runs its jobs, and as a replica the server fires no trigger.
-const SETTINGS: [(&str, &str); 9] = [
-    ("listen_addresses", ""),
-    ("port", PORT),
-    ("max_worker_processes", "0"),
+/// As a replica the server fires no trigger.
+const SETTINGS: [(&str, &str); 5] = [
     ("session_replication_role", "replica"),
-    ("autovacuum", "off"),
     ("fsync", "off"),
     ("jit", "off"),
     ("lc_messages", "C"),
@@ -126,10 +120,9 @@ impl Scratch {
         for (name, value) in SETTINGS {
             settings.set(name, value);
         }
-        settings.set(
-            "unix_socket_directories",
-            &pg_ha_model::sql::quote_identifier(&self.directory.to_string_lossy()),
-        );
+        for (name, value) in private_settings(&self.directory) {
+            settings.set(name, &value);
+        }
         directory::write_file(&self.settings_file(), settings.text())?;
         self.server.start_in_english().map_err(|error| {
             error
@@ -142,7 +135,7 @@ impl Scratch {
         let parameters = [
             ("host", &*self.directory.to_string_lossy()),
             ("hostaddr", ""),
-            ("port", PORT),
+            ("port", PRIVATE_PORT),
             ("dbname", database),
             ("user", role),
             ("options", SESSION_OPTIONS),

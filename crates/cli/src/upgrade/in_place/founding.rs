@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use pg_ha_backup_policy::config::Config;
 use pg_ha_failover::{start_delay, strictness};
+use pg_ha_host::server::LockLine;
 use pg_ha_model::Conninfo;
 use pg_ha_model::sql::quote_identifier;
 use pg_ha_model::text::shell_word;
@@ -98,7 +99,7 @@ fn start_privately(workspace: &Workspace, journal: &Journal) -> Result<Connectio
     let parameters = [
         ("host", &*socket),
         ("hostaddr", ""),
-        ("port", &server.pid_file_line(3).unwrap_or_default()),
+        ("port", &server.lock_line(LockLine::Port).unwrap_or_default()),
         ("dbname", &journal.identity.database),
         ("user", &journal.owner),
         ("channel_binding", "disable"),
