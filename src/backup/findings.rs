@@ -26,14 +26,16 @@ pub(crate) struct BackupWatch {
 
 impl BackupWatch {
     /// Publishes the findings that two looks in a row have made: a backup is overdue for a moment before its job is
-    /// queued. Returns when to look again, if that is soon.
+    /// queued. So a first look that finds something leaves the backups unknown. Returns when to look again, if that is soon.
     pub(crate) fn maintain(&mut self, group: &str, primary: &str) -> Option<Duration> {
         if self.looked_at.is_none_or(|at| at.elapsed() >= INTERVAL) {
-            self.looked_at = Some(Instant::now());
+            let is_first = self.looked_at.replace(Instant::now()).is_none();
             let (backups, found) = look(group, primary);
             let before = std::mem::replace(&mut self.seen, found.clone());
             let lasting = Vec::from_iter(found.into_iter().filter(|finding| before.contains(finding)));
-            survey::set_backups(&backups, &lasting);
+            if !is_first || self.seen.is_empty() {
+                survey::set_backups(&backups, &lasting);
+            }
         }
         (!self.seen.is_empty()).then_some(INTERVAL)
     }

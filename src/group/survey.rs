@@ -40,7 +40,7 @@ pub(crate) fn take(group: &str, primary: &str) -> Survey {
     let findings = (of_streams.take(MAX_FINDINGS))
         .chain(of_shards(group, primary))
         .chain(of_stalls())
-        .chain(of_backups.into_iter().flatten())
+        .chain(of_backups.unwrap_or_else(|| vec![of_unknown_backups(primary)]))
         .chain(doctor.into_iter().flat_map(|run| run.findings))
         .collect();
     Survey {
@@ -51,6 +51,16 @@ pub(crate) fn take(group: &str, primary: &str) -> Survey {
         backups,
         doctor_ran_at,
     }
+}
+
+/// The supervisor has not looked yet, or does not run.
+fn of_unknown_backups(primary: &str) -> Finding {
+    Finding::new(
+        Kind::Unknown,
+        primary,
+        format!("the primary {primary} has not looked at its archive and backups yet"),
+        format!("If this lasts, run pg_ha doctor on {primary}."),
+    )
 }
 
 /// This primary's group, with the subscriptions of all databases.

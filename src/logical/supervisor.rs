@@ -147,7 +147,8 @@ pub(crate) fn run() {
     crate::pg::injection::point!("supervisor_started");
     let further = databases::own_registration();
     let mut supervisors = further_databases::SupervisorLauncher::default();
-    update_outdated_catalog(&identity, &mut supervisors);
+    let mut backups = BackupWatch::default();
+    update_outdated_catalog(&identity, &mut supervisors, &mut backups);
     let mut members = further_databases::MemberMirror::default();
     let mut supervised: HashMap<i32, Supervised> = HashMap::new();
     let mut planned = Vec::new();
@@ -160,7 +161,6 @@ pub(crate) fn run() {
     let mut subscribers = announce_members::MemberAnnouncer::default();
     let mut announcer = announce_group::GroupAnnouncer::default();
     let mut lost = lost_writes::LostWriteCounter::default();
-    let mut backups = BackupWatch::default();
     let mut join = join_launcher::JoinLauncher::default();
     let mut tokens = token_launcher::TokenLauncher::default();
     let mut comparisons = compare_launcher::CompareLauncher::default();
@@ -280,7 +280,11 @@ pub(crate) fn run() {
 }
 
 /// Returns when the workers can run on the catalog. Meanwhile the nodes are known, and the other databases go on.
-fn update_outdated_catalog(identity: &Identity, supervisors: &mut further_databases::SupervisorLauncher) {
+fn update_outdated_catalog(
+    identity: &Identity,
+    supervisors: &mut further_databases::SupervisorLauncher,
+    backups: &mut BackupWatch,
+) {
     let mut updater = CatalogUpdater::new();
     let read = || -> Result<Option<(String, Vec<KnownNode>)>, spi::Error> {
         if catalog_state() != CatalogState::Outdated {
@@ -294,10 +298,18 @@ fn update_outdated_catalog(identity: &Identity, supervisors: &mut further_databa
             return;
         }
         publish(identity, &name, &nodes);
-        let others = (!databases::is_further())
-            .then(|| supervisors.maintain())
-            .flatten();
-        latch::wait(updater.maintain().min(others.unwrap_or(POLL_INTERVAL)));
+        let others = (!databases::is_further()).then(|| {
+            [
+                supervisors.maintain(),
+                backups.maintain(&identity.group_name, &identity.node_name),
+            ]
+        });
+        let others = others
+            .into_iter()
+            .flatten()
+            .flatten()
+            .fold(POLL_INTERVAL, Duration::min);
+        latch::wait(updater.maintain().min(others));
         bgworker::handle_interrupts(1);
     }
 }
