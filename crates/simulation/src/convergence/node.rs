@@ -429,12 +429,14 @@ impl Node {
             return;
         }
         state.frozen = state.frozen.max(applied_watermark);
+        let seen_by_all = self.cluster_watermark().min(applied_watermark);
         let prunable: Vec<Key> = (self.state.entries.iter())
             .filter(|(key, entry)| {
                 !self.blocks_parked_row(**key)
                     && self.state.rows.get(key).is_none_or(|stored| {
                         stored.tuple_id != entry.tuple_id
-                            || stored.written.timestamp.max(entry.version.timestamp()).0 <= applied_watermark
+                            || stored.written.timestamp.0 <= applied_watermark
+                                && entry.version.timestamp().0 <= seen_by_all
                     })
             })
             .map(|(key, _)| *key)
