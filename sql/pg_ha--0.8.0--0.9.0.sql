@@ -147,6 +147,15 @@ COMMENT ON FUNCTION ha.explain_switchover(name) IS
 REVOKE ALL ON FUNCTION ha.explain_switchover(name) FROM PUBLIC;
 GRANT EXECUTE ON FUNCTION ha.explain_switchover(name) TO pg_monitor;
 
+CREATE FUNCTION ha.explain_standbys(OUT node_name name, OUT eligible boolean, OUT reason text, OUT bytes_behind bigint,
+                                    OUT priority integer, OUT lacks text) RETURNS SETOF record
+    LANGUAGE c VOLATILE PARALLEL RESTRICTED SET search_path = pg_catalog, pg_temp ROWS 3
+    AS 'MODULE_PATHNAME', 'explain_standbys_wrapper';
+COMMENT ON FUNCTION ha.explain_standbys() IS
+    'internal: like ha.explain_failover(), with what each standby would lack as the primary';
+REVOKE ALL ON FUNCTION ha.explain_standbys() FROM PUBLIC;
+GRANT EXECUTE ON FUNCTION ha.explain_standbys() TO pg_monitor;
+
 CREATE FUNCTION ha.router_stalls() RETURNS jsonb
     LANGUAGE c VOLATILE PARALLEL RESTRICTED SET search_path = pg_catalog, pg_temp
     AS 'MODULE_PATHNAME', 'router_stalls_wrapper';

@@ -546,6 +546,14 @@ CREATE TABLE ha.exempt_tables (
     PRIMARY KEY (relation)
 );
 
+CREATE OR REPLACE FUNCTION ha.explain_standbys(OUT node_name name, OUT eligible boolean, OUT reason text, OUT bytes_behind bigint, OUT priority integer, OUT lacks text)
+ RETURNS SETOF record
+ LANGUAGE c
+ PARALLEL RESTRICTED ROWS 3
+ SET search_path TO 'pg_catalog', 'pg_temp'
+AS '$libdir/pg_ha', $function$explain_standbys_wrapper$function$;
+GRANT EXECUTE ON FUNCTION ha.explain_standbys() TO pg_monitor;
+
 CREATE OR REPLACE FUNCTION ha.explain_switchover(target name, OUT successor name, OUT obstacle text)
  RETURNS SETOF record
  LANGUAGE c

@@ -168,6 +168,20 @@ table_function! {
     }
 }
 
+table_function! {
+    fn explain_standbys() {
+        for row in or_raise(doctor::group::explain_failover());
+        yield {
+            node_name: Name = Name(row.node_name),
+            eligible: bool = row.eligible,
+            reason: Text = Text(row.reason),
+            bytes_behind: Option<i64> = row.bytes_behind,
+            priority: i32 = row.priority,
+            lacks: Option<Text> = row.lacks.map(Text),
+        }
+    }
+}
+
 #[pg_extern(sql = false)]
 fn parameter_set(name: Option<Text>, value: Option<Text>) {
     let name = text("name", name);

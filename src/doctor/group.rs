@@ -204,6 +204,9 @@ pub(crate) struct CandidateRow {
     pub(crate) flush_lsn: Option<u64>,
     pub(crate) bytes_behind: Option<i64>,
     pub(crate) priority: i32,
+    /// What it would lack as the primary.
+    #[serde(skip)]
+    pub(crate) lacks: Option<String>,
 }
 
 /// Each member's eligibility for promotion, with the reason, given additional faults of members.
@@ -248,6 +251,7 @@ pub(crate) fn explain_failover() -> SqlResult<Vec<CandidateRow>> {
         let lacks = checks.iter().find(|check| check.name == as_primary::NAME);
         if let Some(list) = lacks.and_then(|check| check.found.strip_prefix(as_primary::LACKS)) {
             row.reason.extend([pg_ha_model::marker::WOULD_LACK, list]);
+            row.lacks = Some(list.to_owned());
         }
     }
     Ok(rows)

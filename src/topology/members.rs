@@ -5,6 +5,7 @@ use std::sync::atomic::Ordering::Acquire;
 
 use pg_ha_model::NodeId;
 use pg_ha_model::group::{Entries, REPORTING};
+use pg_ha_model::report::Fault;
 use serde_json::json;
 
 use super::{awaited, commands, further_database, member_id, witness};
@@ -213,10 +214,7 @@ fn check_lost_commits(node: &Node) -> SqlResult<()> {
     let Some(row) = row.filter(|row| was_forced && node.has_data() && is_left_behind(row)) else {
         return Ok(());
     };
-    if let Some(error) = row
-        .last_error
-        .filter(|error| error.ends_with(pg_ha_failover::member::AWAITS_REJOIN))
-    {
+    if let Some(error) = row.last_error.filter(|_| row.faults.has(Fault::AwaitsRejoin)) {
         return Err(report!(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE, "cannot drop node \"{name}\" because it alone has lost commits")
         .detail(sentence(&error))
         .hint(format!(

@@ -71,6 +71,8 @@ pub struct Rejection {
     pub reason: Option<RejectReason>,
     /// With [`RejectReason::LeftBehind`]: the generation that has left the sender behind.
     pub generation: Option<GenerationReport>,
+    /// The receiver keeps lost commits until a user has decided on them.
+    pub awaits_rejoin: bool,
 }
 
 impl Rejection {

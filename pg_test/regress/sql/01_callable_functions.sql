@@ -16,7 +16,7 @@ INSERT INTO listed VALUES
      '{orphan_keys}'),
     ('pg_monitor', 'runs with the caller''s rights throughout',
      '{access_read, apply_states, archive_read, backup_wait, backups_read, cluster_state, compare_progress, config_read, copy_states,
-       database_states, ddl_position, explain_failover, explain_promotion, explain_switchover, failover_is_paused, foreign_keys, has_read_lease, history_read,
+       database_states, ddl_position, explain_failover, explain_promotion, explain_standbys, explain_switchover, failover_is_paused, foreign_keys, has_read_lease, history_read,
        is_restart_pending, lost_commits_read, member_place, member_progress, move_state, node_states, orphans,
        orphans_query, parameters_read, region_states, restart_states, router_clients, router_pools, router_stalls, schema_mode,
        slot_outlooks, slot_states, slot_subscriber, subscription_states, table_states, tls_read, write_set_states}'),

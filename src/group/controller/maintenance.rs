@@ -237,9 +237,11 @@ impl Controller {
                 ))
             })
             .collect();
+        let awaiting_rejoin = self.peers.iter().filter(|(_, peer)| peer.awaits_rejoin);
         status::publish(&StatusInput {
             state,
             errors: &errors,
+            awaiting_rejoin: &Vec::from_iter(awaiting_rejoin.map(|(node, _)| *node)),
             too_old: &local.too_old,
             not_archiving: &self.maintenance.archive.not_archiving(local.me.node),
             me: local.me,

@@ -2,6 +2,7 @@
 
 use std::time::Instant;
 
+use pg_ha_failover::member::AWAITS_REJOIN;
 use pg_ha_failover::member::MAX_BYTES_WITH_SLOTS;
 use pg_ha_failover::packet::{self, Rejection};
 use pg_ha_model::group::MemberId;
@@ -124,9 +125,13 @@ impl Controller {
         let local = self.view.local.as_mut();
         match local.and_then(|local| local.receive_response(id, bytes, &self.names)) {
             Some(Packet {
-                refused: Some(why), ..
+                refused: Some(why),
+                awaits_rejoin,
+                ..
             }) => {
                 if let Some(peer) = self.peers.get_mut(&id.node) {
+                    // A member of `Release::PREVIOUS` says it only in words.
+                    peer.awaits_rejoin = awaits_rejoin || why.ends_with(AWAITS_REJOIN);
                     peer.last_error = Some(why);
                 }
             }

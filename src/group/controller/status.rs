@@ -48,6 +48,8 @@ pub(super) struct StatusInput<'a> {
     pub(super) leader: Option<MemberId>,
     /// The last error of each peer connection.
     pub(super) errors: &'a BTreeMap<NodeId, String>,
+    /// The members that refuse to return before a user has decided on their lost commits.
+    pub(super) awaiting_rejoin: &'a [NodeId],
     /// The members that are refused for their release.
     pub(super) too_old: &'a BTreeMap<MemberId, TooOld>,
     /// The members that would not archive as a primary, although another would.
@@ -249,6 +251,7 @@ fn faults(input: &StatusInput<'_>, member: &Member, status: Option<&MemberStatus
         Fault::TooOld,
         input.too_old.contains_key(&member.id) && input.errors.contains_key(&node),
     );
+    faults.note(Fault::AwaitsRejoin, input.awaiting_rejoin.contains(&node));
     let is_blocked = input.rules.has_blocked_port(node);
     faults.note(Fault::BlockedPort, is_blocked && is_reachable(input, member));
     let Some(status) = status else { return faults };

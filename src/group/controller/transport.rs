@@ -76,6 +76,8 @@ pub(super) struct Peer {
     /// When the peer last responded to a request.
     pub(super) last_answer: Option<Instant>,
     pub(super) last_error: Option<String>,
+    /// That error is its refusal to return before a user has decided on its lost commits.
+    pub(super) awaits_rejoin: bool,
     /// The server has rejected the password of the last attempt.
     pub(super) has_wrong_password: bool,
 }
@@ -115,6 +117,7 @@ impl Peer {
             health_since: now,
             last_answer: None,
             last_error: None,
+            awaits_rejoin: false,
             has_wrong_password: false,
         }
     }
@@ -195,7 +198,7 @@ impl Peer {
                     let answer = self.link.as_mut().map(NonblockingConnection::take_returned);
                     self.last_answer = Some(now);
                     self.answered = true;
-                    self.last_error = None;
+                    (self.last_error, self.awaits_rejoin) = (None, false);
                     self.set_health(PeerHealth::Accepting);
                     events.push(PeerEvent::Response(self.id, answer.unwrap_or_default()));
                 }
@@ -286,6 +289,7 @@ impl Peer {
             error => error.to_string(),
         };
         self.last_error = Some(crate::group::rejoin::redacted(&text, &self.dsn));
+        self.awaits_rejoin = false;
         true
     }
 

@@ -1,20 +1,23 @@
 //! The connected member's `ha.report()`.
 
 use pg_ha_failover::candidate::{AFTER_ANY_CHANGE, AFTER_FAILOVER, WITHOUT_SLOTS};
+use pg_ha_failover::member::AWAITS_REJOIN;
 use pg_ha_failover::slots::CANNOT_CONTINUE;
 use pg_ha_model::marker;
 use pg_ha_model::report::{Candidate, Effects, Fault, Ineligibility, Report, Shortfall};
+use pg_ha_model::sql::quote_literal;
 
 use super::connection::Connection;
 use super::release::stored_catalog_has;
 use crate::terminal::error::{Error, Result};
 
-const MARKERS: [(&str, Fault); 5] = [
+const MARKERS: [(&str, Fault); 6] = [
     (marker::DAMAGED, Fault::Damaged),
     (marker::DISK_FULL, Fault::DiskFull),
     (marker::NOT_FLUSHING, Fault::NotFlushing),
     (marker::LEFT_BEHIND, Fault::LeftBehind),
     (CANNOT_CONTINUE, Fault::LacksSlots),
+    (AWAITS_REJOIN, Fault::AwaitsRejoin),
 ];
 
 /// None if the catalog is of `Release::PREVIOUS`.
@@ -53,4 +56,16 @@ pub(crate) fn candidate_in(name: &str, reason: &str) -> Candidate {
             after_failover: shortfall(AFTER_FAILOVER),
         },
     }
+}
+
+/// SQL for the rows of `ha.explain_failover()`, each with a column `lacks`: what that standby would lack as the primary, or NULL.
+pub(crate) fn standbys(connection: &Connection) -> Result<String> {
+    if stored_catalog_has(connection, "explain_standbys")? {
+        return Ok("ha.explain_standbys()".to_owned());
+    }
+    // The catalog of `Release::PREVIOUS` has it only in the reason.
+    let marker = quote_literal(marker::WOULD_LACK);
+    Ok(format!(
+        "(SELECT *, nullif(split_part(reason, {marker}, 2), '') AS lacks FROM ha.explain_failover())"
+    ))
 }

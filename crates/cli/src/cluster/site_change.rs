@@ -93,7 +93,7 @@ impl SiteChange {
         output::step(&format!("- wait until region \"{}\" votes alone", self.region));
         let began = Instant::now();
         let unsettled = watch::poll(session, |connection| {
-            let unsettled = self.unsettled(&GroupView::read(connection)?);
+            let unsettled = self.unsettled(&GroupView::read_with_faults(connection)?);
             Ok((unsettled.is_empty() || began.elapsed() > VOTES_TIMEOUT).then_some(unsettled))
         })?;
         if unsettled.is_empty() {
@@ -123,8 +123,7 @@ mod tests {
             (member.is_left_behind, member.votes) = (true, false);
         }
         assert_eq!(change.unsettled(&group), "\"w2\", \"w3\"");
-        group.members[2].last_error =
-            "member \"w3\" keeps 1 commit that the new primary lacks, until ha.rejoin() is called".to_owned();
+        group.members[2].faults = vec![pg_ha_model::report::Fault::AwaitsRejoin];
         group.members[1].is_left_behind = false;
         assert_eq!(change.unsettled(&group), "\"w2\"");
         group.members[1].votes = true;

@@ -1,6 +1,5 @@
 //! The sites of a group: its settings about regions, and its members as one of them sees them.
 
-use pg_ha_failover::member::AWAITS_REJOIN;
 use pg_ha_model::report::Fault;
 use serde_json::Value;
 
@@ -94,7 +93,7 @@ impl MemberStatus {
 
     /// Whether it stays in an earlier generation until a user has decided on its lost commits.
     pub(crate) fn awaits_rejoin(&self) -> bool {
-        self.is_left_behind && self.last_error.contains(AWAITS_REJOIN)
+        self.is_left_behind && self.faults.contains(&Fault::AwaitsRejoin)
     }
 
     pub(crate) fn has_data(&self) -> bool {

@@ -7,6 +7,7 @@ use super::from_backup;
 use super::options::MemberOptions;
 use crate::cluster::connection::{self, Connection};
 use crate::cluster::local_login::LocalLogin;
+use crate::cluster::report;
 use crate::cluster::session::Session;
 use crate::cluster::sites::{GroupView, IS_REMOTE, SiteMode};
 use crate::cluster::status;
@@ -47,9 +48,11 @@ pub(crate) fn resume(destination: &Destination, options: &MemberOptions) -> Resu
 
 /// Fails if a standby, which works by now, would lack something as the primary.
 pub(crate) fn require_no_lack(primary: &Connection, name: &str) -> Result<()> {
-    let sql = "SELECT reason FROM ha.explain_failover() WHERE node_name = $1 AND priority > 0";
-    let reason = primary.value(sql, &[&name]).ok().flatten().unwrap_or_default();
-    let Some((_, list)) = reason.split_once(pg_ha_model::marker::WOULD_LACK) else {
+    let lacks = report::standbys(primary).and_then(|standbys| {
+        let sql = format!("SELECT lacks FROM {standbys} s WHERE node_name = $1 AND priority > 0");
+        primary.value(&sql, &[&name])
+    });
+    let Ok(Some(list)) = lacks else {
         return Ok(());
     };
     Err(Error::new(format!(

@@ -166,6 +166,7 @@ impl MemberLoop {
                 why,
                 reason,
                 generation,
+                ..
             }) => {
                 let warning = format!("node \"{name}\" rejected a request: {why}");
                 self.outputs.push_back(Output::Warning(warning));
@@ -198,6 +199,7 @@ impl MemberLoop {
             generation: self
                 .state()
                 .and_then(|state| GenerationReport::new(state, self.view(), None)),
+            awaits_rejoin: false,
         }
     }
 
@@ -306,13 +308,13 @@ impl MemberLoop {
             return packet.invites.then_some(()).ok_or_else(Rejection::default);
         }
         let name = &self.name;
-        Err(match count {
-            None => format!("member \"{name}\" has not listed its lost commits yet"),
-            Some(count) => format!(
-                "member \"{name}\" keeps {} that the new primary lacks, {AWAITS_REJOIN}",
-                count.as_deref().unwrap_or("0 commits")
-            ),
-        }
-        .into())
+        let Some(count) = count else {
+            return Err(format!("member \"{name}\" has not listed its lost commits yet").into());
+        };
+        let count = count.as_deref().unwrap_or("0 commits");
+        Err(Rejection {
+            awaits_rejoin: true,
+            ..format!("member \"{name}\" keeps {count} that the new primary lacks, {AWAITS_REJOIN}").into()
+        })
     }
 }

@@ -125,6 +125,8 @@ pub enum Fault {
     LacksSlots,
     /// No other member can connect to its port.
     BlockedPort,
+    /// It stays in an earlier generation until a user has decided on its lost commits.
+    AwaitsRejoin,
     /// A fault that only a later release knows.
     #[serde(other)]
     Other,
@@ -136,7 +138,7 @@ pub enum Fault {
 pub struct Faults(u16);
 
 impl Faults {
-    const ALL: [Fault; 8] = [
+    const ALL: [Fault; 9] = [
         Fault::Damaged,
         Fault::DiskFull,
         Fault::NotFlushing,
@@ -145,6 +147,7 @@ impl Faults {
         Fault::TooOld,
         Fault::LacksSlots,
         Fault::BlockedPort,
+        Fault::AwaitsRejoin,
     ];
 
     /// Adds a fault if it is `present`.

@@ -236,6 +236,8 @@ pub(crate) struct Packet {
     /// In a response: why the request was rejected.
     pub(crate) refused: Option<String>,
     pub(crate) verdict: Option<RejectReason>,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) awaits_rejoin: bool,
     /// The sender is of a stale generation, and its operator has requested its readmission.
     pub(crate) wants_back: bool,
 }
@@ -248,6 +250,7 @@ impl Packet {
             refused: Some(rejection.why),
             verdict: rejection.reason,
             generation: rejection.generation,
+            awaits_rejoin: rejection.awaits_rejoin,
             ..Packet::default()
         }
     }
@@ -264,6 +267,7 @@ impl Packet {
             return Err(Rejection {
                 why,
                 reason: self.verdict,
+                awaits_rejoin: self.awaits_rejoin,
                 generation,
             });
         }

@@ -69,6 +69,8 @@ struct Candidate {
     name: String,
     is_eligible: bool,
     reason: String,
+    /// What it would lack as the primary. Empty if nothing.
+    lacks: String,
     /// The WAL that it has not received.
     bytes_behind: Option<i64>,
     /// 0 if it is never chosen by the group.
@@ -79,10 +81,13 @@ struct Candidate {
 }
 
 fn candidates(connection: &Connection) -> Result<Vec<Candidate>> {
-    let sql = "SELECT node_name, eligible, reason, bytes_behind, \
-                      CASE WHEN (n.options ->> 'nofailover')::boolean THEN 0 ELSE e.priority END AS priority \
-                 FROM ha.explain_failover() e LEFT JOIN ha.nodes n USING (node_name)";
-    let rows = connection.query(sql, &[])?;
+    let sql = format!(
+        "SELECT node_name, eligible, reason, bytes_behind, lacks, \
+                CASE WHEN (n.options ->> 'nofailover')::boolean THEN 0 ELSE e.priority END AS priority \
+           FROM {} e LEFT JOIN ha.nodes n USING (node_name)",
+        report::standbys(connection)?
+    );
+    let rows = connection.query(&sql, &[])?;
     let report = report::read(connection)?;
     let candidates = rows.iter().map(|row| {
         let (name, reason) = (row.text("node_name"), row.text("reason"));
@@ -95,6 +100,7 @@ fn candidates(connection: &Connection) -> Result<Vec<Candidate>> {
             name: name.to_owned(),
             is_eligible: row.text("eligible") == "t",
             reason: reason.to_owned(),
+            lacks: row.text("lacks").to_owned(),
             bytes_behind: row.text("bytes_behind").parse().ok(),
             priority: row.text("priority").parse().unwrap_or(0),
             is_paused: reported.obstacle == Some(Ineligibility::Paused),

@@ -82,8 +82,11 @@ pub(super) fn plan(session: Session, target: Option<&str>) -> Result<Plan> {
 /// Why a standby would be a bad primary.
 pub(super) fn unfitness(member: &MemberStatus, candidate: &Candidate) -> Option<String> {
     let name = &member.name;
-    if let Some((_, list)) = candidate.reason.split_once(marker::WOULD_LACK) {
-        return Some(format!("As the primary, \"{name}\" would lack {list}."));
+    if !candidate.lacks.is_empty() {
+        return Some(format!(
+            "As the primary, \"{name}\" would lack {}.",
+            candidate.lacks
+        ));
     }
     let is_damaged = member.role == "standby" && member.faults.contains(&Fault::Damaged);
     is_damaged.then(|| format!("\"{name}\" has damaged pages."))
