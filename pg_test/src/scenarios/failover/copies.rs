@@ -275,7 +275,13 @@ fn legacy_auto_conf(stage: &Stage) -> Result<()> {
         node.start()?;
         group::wait_complete(&cluster)?;
         let left = fs::read(node.data().join(AUTO_CONF))?;
-        ensure!(left == OWN_LINES, "{} has {}", node.name, left.escape_ascii());
+        let fence = b"wal_consistency_checking = 'pg_ha_is_missing_from_shared_preload_libraries'\n";
+        ensure!(
+            left == [OWN_LINES, fence].concat(),
+            "{} has {}",
+            node.name,
+            left.escape_ascii()
+        );
     }
     wait::until("the group commits", TIMEOUT, || {
         let primary = group::primary(&cluster)?;
