@@ -63,12 +63,15 @@ pub(super) fn restart(site: &Site<'_>, server: &Instance, options: &[String]) ->
 /// The options with which a process dumps its counts whenever it waits for an advisory lock, or reloads its settings.
 pub(super) fn dumping(site: &Site<'_>) -> Vec<String> {
     let fixed = format!(
-        "--dump-before=pg_advisory_xact_lock_int8 --dump-before=ProcessConfigFile {AFTER_RELOAD} \
+        "--dump-before=pg_advisory_xact_lock_int8 --dump-before=ProcessConfigFile {AFTER_RELOAD} {WITHOUT_STATISTICS} \
          --dump-instr=yes --dump-line=no --compress-pos=no --compress-strings=no"
     );
     let files = format!("--callgrind-out-file={}/callgrind.%p", site.directory.display());
     fixed.split(' ').map(str::to_owned).chain([files]).collect()
 }
+
+/// The server flushes its statistics once a second, so their cost for one transaction would grow with the machine's load.
+const WITHOUT_STATISTICS: &str = "--toggle-collect=pgstat_report_stat --collect-atstart=yes";
 
 /// The dump that this option causes has only the work of the reload, and is ignored.
 const AFTER_RELOAD: &str = "--dump-after=ProcessConfigFile";
