@@ -219,8 +219,9 @@ fn forced(stage: &Stage) -> Result<()> {
         Ok(Probe::when(seen == "-1", seen))
     })?;
 
-    one.kill_server()?;
+    // In the other order, n2 could be elected between the two.
     three.kill_server()?;
+    one.kill_server()?;
     ensure!(rejection_text(two, "SELECT ha.promote('n3', force => true)")?.contains("Connect to node"));
     let answer = force(two)?;
     ensure!(

@@ -32,9 +32,7 @@ fn run(stage: &Stage) -> Result<()> {
 fn set(fault_run: &FaultRun<'_>, options: &[(&str, &str)]) -> Result<()> {
     let mut session = fault_run.primary()?.session()?;
     for (option, value) in options {
-        session.exec(&format!(
-            "SELECT ha.config_set('{option}', '{value}', force => true)"
-        ))?;
+        session.exec(&format!("SELECT ha.config_set('{option}', '{value}')"))?;
     }
     Ok(())
 }
