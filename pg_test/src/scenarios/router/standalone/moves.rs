@@ -193,6 +193,7 @@ pub(super) fn sites(stage: &Stage) -> Result<()> {
     let sites = Sites::start_with(stage, Layout::new(1, 2), |plan| with_passwords(plan, 3))?;
     let (east, west) = (sites.node("e1")?, sites.node("w1")?);
     east.exec(ROLE)?;
+    west.eventually("SELECT to_regrole('app') IS NOT NULL", "t")?;
     // The cut between the sites spares this host.
     let host = sites.cluster.network()?.add_clients()?;
     let router = StandaloneRouter::start_unbound(stage, host, &addresses([east]))?;
