@@ -194,6 +194,9 @@ fn follow(cluster: &Cluster, here: &Node, advice: &str, fault: &Fault) -> Result
             }
         });
     }
+    if advice.contains("Run pg_ha rejoin ") {
+        return trimmed_output(&mut pg_ha(here, &["rejoin", "--yes", &place()?.name])).map(drop);
+    }
     if advice.starts_with("Run pg_ha doctor on ") {
         let said = String::from_utf8(pg_ha(place()?, &["doctor"]).output()?.stdout)?;
         ensure!(

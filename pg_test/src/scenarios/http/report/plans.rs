@@ -90,8 +90,12 @@ fn recover(cluster: &Cluster, fault: &Fault) -> Result<()> {
         ADVICE_INTERVAL,
         || {
             let [members, _] = groups(cluster);
-            let here = members.first().context("no member answers")?;
-            let verdict = views::of_page(here)?;
+            // The advice of a member that is left behind is to ask the new primary.
+            let mut verdicts = members
+                .iter()
+                .filter_map(|node| Some((node, views::of_page(node).ok()?)));
+            let found = verdicts.find(|(_, verdict)| verdict.kind != "left_behind");
+            let (here, verdict) = found.context("no member answers")?;
             if verdict.summary.contains(HEALTHY) {
                 return Ok(Probe::Ready(()));
             }
