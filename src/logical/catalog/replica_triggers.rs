@@ -5,7 +5,7 @@ use pg_ha_model::Release;
 use pgrx::pg_sys::Oid;
 
 use crate::node::release::catalog_release;
-use crate::pg::spi::{Error, execute, read};
+use crate::pg::spi::{Error, execute, look_up, read};
 
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) struct ReplicaTrigger {
@@ -20,13 +20,17 @@ fn can_declare() -> bool {
     catalog_release() > Some(Release::PREVIOUS)
 }
 
-/// Those that are not declared. Needs a superuser.
-pub(crate) fn undeclared() -> Result<Vec<ReplicaTrigger>, Error> {
-    let mut found = read(
-        include_str!("replica_triggers.sql"),
-        &[],
-        columns!(ReplicaTrigger: table, name, description),
-    )?;
+/// Those that are not declared, of these tables or all. Needs a superuser.
+pub(crate) fn undeclared(tables: Option<&[Oid]>) -> Result<Vec<ReplicaTrigger>, Error> {
+    const ALL: &str = include_str!("replica_triggers.sql");
+    let mut found = match tables {
+        Some(tables) => look_up(
+            &format!("SELECT * FROM ({ALL}) t WHERE tgrelid = ANY ($1)"),
+            &[tables.to_vec().into()],
+            columns!(ReplicaTrigger: table, name, description),
+        )?,
+        None => read(ALL, &[], columns!(ReplicaTrigger: table, name, description))?,
+    };
     if !found.is_empty() && can_declare() {
         let sql = "SELECT relation::oid, trigger_name::text FROM ha.replica_triggers";
         let declared: Vec<(Oid, String)> = read(sql, &[], columns!(_, _))?;

@@ -9,7 +9,7 @@ SELECT tgrelid, tgname::text, format('trigger %I on %s', tgname, tgrelid::regcla
 SELECT ev_class, rulename::text, format('rule %I on %s', rulename, ev_class::regclass)
   FROM pg_rewrite WHERE ev_enabled IN ('A', 'R')
  UNION ALL
-SELECT 0, evtname::text, format('event trigger %I', evtname)
+SELECT 0::oid, evtname::text, format('event trigger %I', evtname)
   FROM pg_event_trigger e
  WHERE evtenabled IN ('A', 'R') AND evtevent <> 'login'
    AND NOT EXISTS (SELECT FROM pg_depend WHERE (classid, objid, deptype) = (e.tableoid, e.oid, 'e'))

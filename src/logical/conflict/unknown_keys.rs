@@ -5,7 +5,7 @@ use pgrx::pg_sys::Oid;
 
 use super::normal_key::KeyType;
 use crate::logical::catalog::row_identity;
-use crate::pg::spi::{Error, read};
+use crate::pg::spi::{Error, Row, look_up, read};
 
 /// The columns of unique indexes, except those of the common types, in the tables `$1` or in all.
 const COLUMNS: &str = "\
@@ -26,22 +26,26 @@ pub(crate) struct UnknownKey {
 
 /// The unknown keys of these tables, or of all. Needs a superuser.
 pub(crate) fn find(tables: Option<&[Oid]>) -> Result<Vec<UnknownKey>, Error> {
-    let (condition, arguments) = match tables {
-        Some(tables) => ("i.indrelid = ANY ($1)", vec![tables.to_vec().into()]),
-        None => ("NOT c.relispartition", Vec::new()),
+    let column = |row: &Row<'_>| {
+        let key = UnknownKey {
+            table: row.get(1)?,
+            description: row.get(7)?,
+        };
+        let key_type = KeyType::new(row.get(3)?, row.get(4)?, row.get(5)?);
+        Ok((key, row.get::<Oid>(2)?, key_type, row.get::<Oid>(6)?))
     };
-    let columns = read(
-        &format!("{COLUMNS} AND {condition} ORDER BY 7"),
-        &arguments,
-        |row| {
-            let key = UnknownKey {
-                table: row.get(1)?,
-                description: row.get(7)?,
-            };
-            let key_type = KeyType::new(row.get(3)?, row.get(4)?, row.get(5)?);
-            Ok((key, row.get::<Oid>(2)?, key_type, row.get::<Oid>(6)?))
-        },
-    )?;
+    let columns = match tables {
+        Some([]) => Vec::new(),
+        Some(tables) => {
+            let sql = format!("{COLUMNS} AND i.indrelid = ANY ($1) ORDER BY 7");
+            look_up(&sql, &[tables.to_vec().into()], column)?
+        }
+        None => read(
+            &format!("{COLUMNS} AND NOT c.relispartition ORDER BY 7"),
+            &[],
+            column,
+        )?,
+    };
     let mut found = Vec::new();
     for (key, index, key_type, class) in columns {
         if !key_type.agrees_with(class)? && row_identity::key_index_of(key.table) == index {

@@ -7,7 +7,7 @@ use crate::logical::catalog::ddl_log::{Action, Run};
 use crate::logical::catalog::dormancy::{State, is_due, state};
 use crate::logical::catalog::write_sets::{self, Change};
 use crate::logical::catalog::{choices, conflict_remains, schema_mode, strict_checks};
-use crate::logical::ddl::divergence::Before;
+use crate::logical::ddl::divergence::{Before, Triggers};
 use crate::logical::ddl::protocol::Request;
 use crate::logical::ddl::{self, entries, links, lock, privileged};
 use crate::logical::dormancy;
@@ -179,7 +179,7 @@ fn change(
             // The changes that were on their way may have conflicted.
             bgworker::with_latest_snapshot(|| require_on_all_groups(strict))?;
         }
-        let before = Before::note(&tables, true)?;
+        let before = Before::note(&tables, Triggers::All)?;
         let change = Change {
             table: table.and_then(server::relation_name),
             write_set,

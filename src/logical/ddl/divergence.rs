@@ -3,13 +3,14 @@
 //! doctor reports the rest. All functions need a superuser.
 
 use pg_ha_join::checks::some_of;
-use pgrx::pg_sys::Oid;
+use pgrx::pg_sys::{self, Oid};
 
 use super::refusal;
 use crate::logical::catalog::replica_triggers::{self, ReplicaTrigger};
 use crate::logical::catalog::{choices, dormancy, membership, residency, schema_mode, write_sets};
 use crate::logical::conflict::unknown_keys::{self, UnknownKey};
 use crate::pg::error::{Report, SqlResult};
+use crate::pg::relation;
 use crate::pg::systable::partition_root;
 
 pub(crate) const TRIGGER_HARM: &str = "With ENABLE ALWAYS or ENABLE REPLICA they also fire for another group's changes, so the groups would differ by what they write.";
@@ -31,8 +32,12 @@ fn is_shared(table: Oid) -> SqlResult<bool> {
 
 /// The undeclared replica triggers that another group's changes fire.
 pub(crate) fn triggers() -> SqlResult<Vec<ReplicaTrigger>> {
+    triggers_of(None)
+}
+
+fn triggers_of(tables: Option<&[Oid]>) -> SqlResult<Vec<ReplicaTrigger>> {
     let mut found = Vec::new();
-    for trigger in replica_triggers::undeclared()? {
+    for trigger in replica_triggers::undeclared(tables)? {
         if trigger.table == Oid::INVALID || is_shared(trigger.table)? {
             found.push(trigger);
         }
@@ -100,46 +105,63 @@ fn promise(table: Oid) -> u8 {
     u8::from(is_strict) + u8::from(is_strict && write_sets::is_database_synchronous())
 }
 
+/// The replica triggers that a change may concern.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Triggers {
+    None,
+    /// Those of its tables and their partitions. Finding them does not take longer in a large schema.
+    OfTables,
+    All,
+}
+
 /// The state before a change, against which [`Before::require_no_more`] finds what is new.
 pub(crate) struct Before {
     tables: Vec<Oid>,
-    /// Each with its table's [`promise`]. None if the change cannot concern them.
-    triggers: Option<Vec<(ReplicaTrigger, u8)>>,
+    concerns: Triggers,
+    /// Each with its table's [`promise`].
+    triggers: Vec<(ReplicaTrigger, u8)>,
     /// The tables that have an unknown key.
     with_keys: Vec<Oid>,
 }
 
 impl Before {
     /// `tables` are those whose keys the change may concern.
-    pub(crate) fn note(tables: &[Oid], concerns_triggers: bool) -> SqlResult<Before> {
+    pub(crate) fn note(tables: &[Oid], concerns: Triggers) -> SqlResult<Before> {
         let roots = tables.iter().map(|table| partition_root(*table));
         let mut before = Before {
             tables: tables.iter().copied().chain(roots).collect(),
-            triggers: concerns_triggers.then(Vec::new),
+            concerns,
+            triggers: Vec::new(),
             with_keys: Vec::new(),
         };
-        if concerns_triggers && minds_triggers() {
-            let with_promise = |trigger: ReplicaTrigger| (trigger.clone(), promise(trigger.table));
-            before.triggers = Some(triggers()?.into_iter().map(with_promise).collect());
-        }
+        let with_promise = |trigger: ReplicaTrigger| (trigger.clone(), promise(trigger.table));
+        before.triggers = before.present_triggers()?.into_iter().map(with_promise).collect();
         if !tables.is_empty() && minds_keys() {
             before.with_keys = keys(Some(&before.tables))?.iter().map(|key| key.table).collect();
         }
         Ok(before)
     }
 
+    fn present_triggers(&self) -> SqlResult<Vec<ReplicaTrigger>> {
+        if self.concerns == Triggers::None || !minds_triggers() {
+            return Ok(Vec::new());
+        }
+        let below = |table: &Oid| relation::inheritors(*table, pg_sys::NoLock as pg_sys::LOCKMODE);
+        let tables =
+            (self.concerns == Triggers::OfTables).then(|| Vec::from_iter(self.tables.iter().flat_map(below)));
+        triggers_of(tables.as_deref())
+    }
+
     /// Refuses what the change has added, and a higher level for a table with a replica trigger. `new_tables` are about to
     /// join a replication set.
     pub(crate) fn require_no_more(&self, new_tables: &[Oid]) -> SqlResult<()> {
-        if let Some(known) = self.triggers.as_ref().filter(|_| minds_triggers()) {
-            let mut added = triggers()?;
-            added.retain(|new| {
-                !known.iter().any(|(old, promised)| {
-                    (old.table, &old.name) == (new.table, &new.name) && *promised >= promise(new.table)
-                })
-            });
-            refuse_triggers(&added)?;
-        }
+        let mut added = self.present_triggers()?;
+        added.retain(|new| {
+            !self.triggers.iter().any(|(old, promised)| {
+                (old.table, &old.name) == (new.table, &new.name) && *promised >= promise(new.table)
+            })
+        });
+        refuse_triggers(&added)?;
         if self.tables.is_empty() && new_tables.is_empty() || !minds_keys() {
             return Ok(());
         }

@@ -166,7 +166,7 @@ pub(super) fn structure(attempt: &Attempt) -> SqlResult<()> {
         tokens::copy(source)?;
         terms::declare_local(&source.about.local_unlogged)?;
         // The source has refused the join unless it has declared them all.
-        for trigger in replica_triggers::undeclared()? {
+        for trigger in replica_triggers::undeclared(None)? {
             replica_triggers::declare(trigger.table, &trigger.name)?;
         }
         let parted = serde_json::to_value(&source.about.parted).map_err(member::invalid)?;

@@ -200,7 +200,8 @@ pub(crate) fn repset_add_table(new: NewSetTable) -> SqlResult<bool> {
     .detail("They must fit in one 8 kB catalog row, so that logical decoding can read their past values.")
     .hint("Name fewer columns, or write a shorter filter.");
     // A joining node takes its source's sets before it has the levels.
-    let before = (!bgworker::is_own()).then(|| ddl::divergence::Before::note(&[relation.oid], true));
+    let before = (!bgworker::is_own())
+        .then(|| ddl::divergence::Before::note(&[relation.oid], ddl::divergence::Triggers::OfTables));
     let before = before.transpose()?;
     replace_error(too_long.code(), &too_long, || members::insert(set.id, &member))?;
     if let Some(before) = before {

@@ -227,7 +227,7 @@ fn change(
             .map(|part| private::is_new_with_rows(part.oid.into()))
             .collect();
         let subscribed = native::replicated_tables()?;
-        let schema = ddl::divergence::Before::note(tables, true)?;
+        let schema = ddl::divergence::Before::note(tables, ddl::divergence::Triggers::All)?;
         // A table that is restored into this group alone must not join a replication set.
         match groups {
             None if purpose != Purpose::Declare => change.store()?,

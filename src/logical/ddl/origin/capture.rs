@@ -20,7 +20,7 @@ use crate::guc;
 use crate::logical::catalog::ddl_log::{self, Action, DEFAULT_SET, Entry};
 use crate::logical::catalog::{membership, schema_mode, strict_checks, write_sets};
 use crate::logical::ddl::copied_indexes;
-use crate::logical::ddl::divergence::Before;
+use crate::logical::ddl::divergence::{Before, Triggers};
 use crate::logical::ddl::frame::{Captured, Frame, Rows};
 use crate::logical::ddl::observed::{Access, Observed};
 use crate::logical::ddl::replay::rerun;
@@ -156,7 +156,12 @@ fn before(statement: &mut Statement) -> SqlResult<Option<impl FnOnce() -> SqlRes
 /// Notes what could make the groups differ, as far as a statement may change that.
 fn note_schema(tag: &str, facts: &Facts) -> SqlResult<Before> {
     let tables = Vec::from_iter(facts.scope.tables.iter().map(|lock| lock.table));
-    privileged(|| Before::note(&tables, matches!(tag, "ALTER TABLE" | "ALTER EVENT TRIGGER")))
+    let triggers = match tag {
+        "ALTER TABLE" if !tables.is_empty() => Triggers::OfTables,
+        "ALTER TABLE" | "ALTER EVENT TRIGGER" => Triggers::All,
+        _ => Triggers::None,
+    };
+    privileged(|| Before::note(&tables, triggers))
 }
 
 /// Logs a statement that has run for this long.
