@@ -21,11 +21,12 @@ use super::report::{Page, Section, show, strings};
 use super::site::Site;
 
 /// For each process and work: its instructions above those of plain PostgreSQL, and its pages of pg_ha's code.
-const BUDGETS: [(&str, i64, usize); 9] = [
+const BUDGETS: [(&str, i64, usize); 10] = [
     (group::WRITER, 5_500, 10),
     (group::ROUTED, 20_500, 30),
     // Its timers count too, so a slow machine adds a fifth.
     (group::ROUTER, 65_000, 115),
+    (group::UNREPEATED, 3_000, 30),
     ("Writer with peers, update", 5_000, 26),
     ("Writer with peers, delete", 25_500, 58),
     ("Output plugin, update", 1_500, 66),
@@ -39,7 +40,8 @@ const PLATFORM: (&str, u16) = ("x86_64", 15);
 
 const PREFACE: &str = "`cargo bench-peers --parts budgets`: callgrind's count for one transaction with prepared statements, \
     without the kernel's work. The first three rows are of a group of three, whose client sends `BEGIN`, an update, a select, \
-    an insert and `COMMIT`. The others are of single-row changes on one of three nodes, against native logical replication. \
+    an insert and `COMMIT`. The fourth is of an unnamed statement, against `ha.router_keep_plans = off`. The others \
+    are of single-row changes on one of three nodes, against native logical replication. \
     A page of pg_ha's code has 4 KiB, and counts if at least every second transaction runs on it.";
 
 /// One of pg_ha's processes, and the instructions of the plain process that does the same work.

@@ -18,6 +18,9 @@ const WARM_UP: usize = 30;
 const COUNTED: usize = 400;
 pub(super) const TRANSACTIONS: usize = WARM_UP + COUNTED;
 
+/// The argument of pgbench for unnamed statements. Without it they are prepared.
+pub(super) const UNNAMED: &str = "-Mextended";
+
 pub(super) const POLL: Duration = Duration::from_millis(100);
 
 /// The pages of `t` have so much room that none is pruned. That work would depend on the snapshots of other processes.
@@ -42,7 +45,10 @@ pub(super) fn count(
     gates.query(&format!(
         "SELECT pg_advisory_lock({WARM_UP}), pg_advisory_lock({TRANSACTIONS})"
     ))?;
-    pgbench.args(["-n", "-Mprepared", "-Dn=0", &format!("-t{TRANSACTIONS}"), "-f"]);
+    if !pgbench.get_args().any(|argument| argument == UNNAMED) {
+        pgbench.arg("-Mprepared");
+    }
+    pgbench.args(["-n", "-Dn=0", &format!("-t{TRANSACTIONS}"), "-f"]);
     let running = pgbench.arg(file).stdout(Stdio::null()).spawn()?;
     let mut profiles = Vec::new();
     // What is counted up to the first gate is discarded.

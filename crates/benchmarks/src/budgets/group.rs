@@ -17,6 +17,7 @@ use crate::{DATABASE, LIMIT, Site, default_setup, mesh};
 
 pub(super) const WRITER: &str = "Backend of a group";
 pub(super) const ROUTED: &str = "Backend of a router";
+pub(super) const UNREPEATED: &str = "Backend of a router, a select that never repeats";
 pub(super) const ROUTER: &str = "Router";
 
 const SCRIPT: &str = "BEGIN;\nUPDATE t SET v = v + 1 WHERE id = :n;\nSELECT v FROM t WHERE id = :n;\n\
@@ -81,14 +82,41 @@ pub(super) fn count(site: &Site<'_>) -> Result<Vec<Count>> {
         SCRIPT,
         Some((router.pid()?, port)),
     )?);
+    let unrepeated = |keeps_plans: &str| {
+        server.sql(
+            DATABASE,
+            &format!("ALTER SYSTEM SET ha.router_keep_plans = {keeps_plans}"),
+        )?;
+        server.sql(DATABASE, "SELECT pg_reload_conf()")?;
+        client::count(
+            site,
+            &server,
+            routed("pgbench").arg(client::UNNAMED),
+            &different_selects(),
+            None,
+        )
+    };
+    let without_plans = unrepeated("off")?[0].instructions;
+    profiles.extend(unrepeated("on")?);
     step.done("");
-    let names = [(WRITER, plain), (ROUTED, plain), (ROUTER, 0)];
+    let names = [
+        (WRITER, plain),
+        (ROUTED, plain),
+        (ROUTER, 0),
+        (UNREPEATED, without_plans),
+    ];
     let count = |((name, plain), ours): ((&str, u64), _)| Count {
         name: name.to_owned(),
         plain,
         ours,
     };
     Ok(names.into_iter().zip(profiles).map(count).collect())
+}
+
+/// A script with another text for each transaction.
+fn different_selects() -> String {
+    let select = |n: usize| format!("\\if :n = {n}\nSELECT v AS v{n} FROM t WHERE id = :n;\n\\endif\n");
+    (0..client::TRANSACTIONS).map(select).collect()
 }
 
 fn count_plain(site: &Site<'_>) -> Result<u64> {
