@@ -108,9 +108,13 @@ pub(crate) fn explain_switchover(target: Option<String>) -> SqlResult<Result<Str
 /// Performs or schedules a switchover.
 pub(crate) fn switchover(target: Option<String>, at: Option<TimestampWithTimeZone>) -> SqlResult<String> {
     session::exempt_from_drain();
-    check_switchover(target.as_deref())?;
     if at.is_none_or(|at| at.is_finite()) {
+        check_switchover(target.as_deref())?;
         losses::warn_of_unlogged_tables()?;
+    } else {
+        // A cancel must not wait for the standbys' answers, or it comes too late.
+        retirement::reject()?;
+        reject_if_stale()?;
     }
     text(request::call_controller(
         &Request::Switchover {
