@@ -4,7 +4,7 @@ use pg_ha_failover::ServerRole;
 use pg_ha_failover::retirement::is_retired;
 use pg_ha_failover::sync_set::least_standbys;
 use pg_ha_model::NodeId;
-use pg_ha_model::group::{FailoverScope, GroupState, RestoreAttempt, RestoreStage, Restored};
+use pg_ha_model::group::{FailoverScope, GroupState, MemberKind, RestoreAttempt, RestoreStage, Restored};
 use pg_ha_model::report::{
     Candidate, Facts, Fault, Faults, Ineligibility, Member, Procedure, Report, Role, Survey,
 };
@@ -82,6 +82,10 @@ fn members(local: &LocalMember, state: &GroupState) -> Vec<Member> {
     let stale = stale.filter(|member| !state.members.contains_key(&member.id.node));
     members.extend(stale.map(|member| Member {
         name: member.name.clone(),
+        role: match member.kind {
+            MemberKind::Data => Role::Standby,
+            MemberKind::Witness => Role::Witness,
+        },
         state: "detached".to_owned(),
         faults: vec![Fault::LeftBehind],
         ..Member::default()

@@ -45,6 +45,20 @@ fn stream(name: &str, status: StreamStatus) -> Stream {
 }
 
 #[test]
+fn a_strict_primary_without_its_standbys_awaits_no_change_of_primary() {
+    let mut facts = group(1, &["fenced", "detached"]);
+    facts.least_standbys = 1;
+    let standby = &mut facts.members[1];
+    (standby.votes, standby.is_awaited, standby.faults) = (false, false, vec![Fault::LeftBehind]);
+    assert_eq!(verdict(&facts).kind, Some(Kind::TooFewStandbys));
+    assert!(
+        line(&facts).contains("Run pg_ha rejoin n2, or accept"),
+        "{}",
+        line(&facts)
+    );
+}
+
+#[test]
 fn each_outage_has_its_verdict() {
     for (local, states, wanted) in [
         (

@@ -302,7 +302,7 @@ fn with_primary(facts: &Facts, primary: &Member) -> Option<Outage> {
         return Some(if lacks_standbys {
             too_few(Writes::Refused, &found)
         } else {
-            Outage::refusal(Finding::new(Kind::NoPrimary, name, found, WAIT))
+            Outage::refusal(of_fence(facts, name, found))
         });
     }
     if primary.has(Fault::DiskFull) {
@@ -311,6 +311,25 @@ fn with_primary(facts: &Facts, primary: &Member) -> Option<Outage> {
         return Some(Outage::refusal(Finding::new(Kind::DiskFull, name, found, advice)));
     }
     lacks_standbys.then(|| too_few(Writes::Wait, "too few standbys confirm commits"))
+}
+
+/// Why a primary is fenced, if none of the standbys that commits wait for has failed.
+fn of_fence(facts: &Facts, name: &str, found: String) -> Finding {
+    let standbys = || facts.members.iter().filter(|member| member.role == Role::Standby);
+    let are_too_few = standbys().filter(|member| member.confirms()).count() < facts.least_standbys;
+    if let Some(behind) = standbys().find(|member| are_too_few && member.has(Fault::LeftBehind)) {
+        let advice = format!(
+            "A forced promotion has left too few standbys. Run pg_ha rejoin {}, or accept fewer copies with pg_ha config \
+             set sync_strict off.",
+            behind.name
+        );
+        return Finding::new(Kind::TooFewStandbys, name, found, advice);
+    }
+    let advice = match facts.procedure {
+        Some(_) => WAIT.to_owned(),
+        None => format!("{WAIT} If none comes, run pg_ha doctor on {name}."),
+    };
+    Finding::new(Kind::NoPrimary, name, found, advice)
 }
 
 /// The findings that do not decide whether writes work, the worst first.
