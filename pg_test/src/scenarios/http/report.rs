@@ -195,7 +195,10 @@ fn follow(cluster: &Cluster, here: &Node, advice: &str, fault: &Fault) -> Result
         });
     }
     if advice.contains("Run pg_ha rejoin ") {
-        return trimmed_output(&mut pg_ha(here, &["rejoin", "--yes", &place()?.name])).map(drop);
+        return match trimmed_output(&mut pg_ha(here, &["rejoin", "--yes", &place()?.name])) {
+            Err(error) if error.to_string().contains("hint: Start its server") => place()?.start(),
+            outcome => outcome.map(drop),
+        };
     }
     if advice.starts_with("Run pg_ha doctor on ") {
         let said = String::from_utf8(pg_ha(place()?, &["doctor"]).output()?.stdout)?;
