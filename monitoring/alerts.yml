@@ -181,7 +181,7 @@ groups:
         for: 2m
         labels: { severity: warning }
         annotations:
-          summary: "Clients of {{ $labels.database }} wait for a backend on {{ $labels.name }}. See ha.status_router."
+          summary: "Clients of {{ $labels.database }} wait for a backend on {{ $labels.name }}. Run pg_ha clients."
           runbook: "docs/guides/alerts.md#pghapoolclientswaiting"
       - alert: PgHaArchiveFailing
         expr: max by (cluster, namespace, scope) (pg_ha_archive_failing) == 1

@@ -170,7 +170,7 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, scope: g, name: n1, database: d }
             exp_annotations:
-              summary: "Clients of d wait for a backend on n1. See ha.status_router."
+              summary: "Clients of d wait for a backend on n1. Run pg_ha clients."
               runbook: "docs/guides/alerts.md#pghapoolclientswaiting"
       - alertname: PgHaArchiveFailing
         eval_time: 80m
