@@ -95,6 +95,9 @@ pub(crate) fn run(options: &RunOptions) -> Result<bool> {
     if machine::account().name.is_empty() {
         return Err(run_with_account(&run_directory));
     }
+    if !machine::is_writable(&std::env::temp_dir()) {
+        let _first_call = tempfile::env::override_temp_dir(&run_directory);
+    }
     let volume = Volume::open(&member, run_directory)?;
     if member.loads_citus() {
         citus::require_installed(&volume.programs)

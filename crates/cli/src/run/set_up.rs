@@ -293,6 +293,7 @@ fn set_up(member: &Member, volume: &Volume, primary: Option<&Address>) -> Result
     }
     command
         .env(container::SETTINGS_VARIABLE, settings.text())
+        .env("TMPDIR", tempfile::env::temp_dir())
         .env("PGUSER", &member.superuser.name)
         .env("PGPASSWORD", member.superuser.password()?)
         // Its result is advice for a person, on how to add members by hand.

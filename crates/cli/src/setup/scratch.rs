@@ -45,7 +45,7 @@ impl Scratch {
         let temporary = tempfile::Builder::new()
             .prefix("pg_ha_rehearsal.")
             .permissions(fs::Permissions::from_mode(0o700))
-            .tempdir_in(directory::absolute(&std::env::temp_dir())?)
+            .tempdir_in(directory::absolute(&tempfile::env::temp_dir())?)
             .context(|| "could not create a directory for the rehearsal".to_owned())?;
         let mut shell = programs::command(Path::new("/bin/sh"));
         shell
