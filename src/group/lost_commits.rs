@@ -210,7 +210,12 @@ pub(crate) fn summary() -> Option<Summary> {
 
 /// Whether a rewind of this member could discard commits. That is unknown until it has listed them.
 pub(crate) fn may_exist() -> bool {
-    !are_readable() || summary().is_none_or(|summary| summary.may_have_commits())
+    !is_witness() && (!are_readable() || summary().is_none_or(|summary| summary.may_have_commits()))
+}
+
+/// A witness has no commits, and never makes a list.
+fn is_witness() -> bool {
+    matches!(membership::load(), Ok(Some(own)) if own.witness.is_some())
 }
 
 /// Whether this member still has the rows of its lost commits. Once it has rejoined, the ids in the list are those of
@@ -224,7 +229,7 @@ pub(crate) fn read() -> SqlResult<impl Iterator<Item = SqlResult<LostTransaction
     let unreadable = |error| Report::from(Error::io("read", &path())(error));
     let mut list = open().map_err(unreadable)?;
     match &list {
-        None if are_readable() => {
+        None if are_readable() && !is_witness() => {
             return Err(report!(
                 ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
                 "this member has not listed its lost commits yet"

@@ -33,7 +33,7 @@ pub(crate) fn run(session: Session, node: Option<&str>, yes: bool) -> Result<()>
     let group = GroupView::read_with_faults(&session.connection)?;
     // Until it hears the new primary, a member that was left behind sees itself like one that is only cut off.
     let mut sql = "SELECT ha.rejoin($1)".to_owned();
-    if !group.member(&name).is_some_and(works) {
+    if !group.member(&name).is_some_and(|it| works(it) || !it.has_data()) {
         sql = release::with_consent(&session.connection, "ha.rejoin", "$1")?;
         let listed = match lost_commits(&session.connection)? {
             0 => String::new(),
