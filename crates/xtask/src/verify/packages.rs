@@ -117,9 +117,9 @@ fn check_package(package: &Package) -> Vec<String> {
         }
         let simulation = short == "simulation";
         for dependency in dependencies {
-            // The crate for certificates is not pure: it makes random keys and writes them.
+            // Two crates are not pure: one makes random keys and writes them, and one runs programs.
             let allowed = *program
-                || short == "tls"
+                || ["tls", "host"].contains(&short.as_str())
                 || PURE_MAY_USE.contains(&dependency.as_str())
                 // The member loop drives the Raft core.
                 || (short == "failover" && dependency == "pg_ha_consensus")
